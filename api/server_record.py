@@ -1,7 +1,9 @@
-"""Lets clients find the server on this machine, and prevents a second server on the same state folder.
+"""Lets clients find the server on this machine, and prevents a second server on the same state
+folder.
 
-A running server holds a lock on ``server.lock`` and publishes its address in ``server.json``. A separate reconciler has both files under
-its own name. Invariant: a process is stopped only if its pid and start time match the record.
+A running server holds a lock on ``server.lock`` and publishes its address in ``server.json``. A
+separate reconciler has both files under its own name. Invariant: a process is stopped only if its
+pid and start time match the record.
 """
 
 from __future__ import annotations
@@ -26,14 +28,23 @@ STOP_S = 15.0  # how long to wait for a server to stop
 
 @contextmanager
 def hold_state_lock(folder: Path, name: str = SERVER) -> Iterator[None]:
-    """Hold the lock of a state folder. Raises SettingsError if another process of that name holds it."""
+    """Hold the lock of a state folder.
+
+    Raises SettingsError if another process of that name holds it.
+    """
     with lock_file(folder / f"{name}.lock") as locked:
         if not locked:
             found = read_server_record(folder, name)
             if found is None:
-                raise SettingsError(f"a {name} is starting or stopping on {folder}; try again, or choose another --state-dir")
+                raise SettingsError(
+                    f"a {name} is starting or stopping on {folder}; "
+                    "try again, or choose another --state-dir"
+                )
             where = f"at {found.address} (process {found.pid})"
-            raise SettingsError(f"a {name} {where} already uses the state folder {folder}; choose another with --state-dir")
+            raise SettingsError(
+                f"a {name} {where} already uses the state folder {folder}; "
+                "choose another with --state-dir"
+            )
         yield
 
 
@@ -47,8 +58,13 @@ def is_lock_held(folder: Path, name: str = SERVER) -> bool:
 
 
 @contextmanager
-def publish_record(folder: Path, address: str, token: str, name: str = SERVER, certificate: str = "") -> Iterator[None]:
-    """Publish this process's address and token while the context lasts. Only its user can read them. Needs the lock."""
+def publish_record(
+    folder: Path, address: str, token: str, name: str = SERVER, certificate: str = ""
+) -> Iterator[None]:
+    """Publish this process's address and token while the context lasts.
+
+    Only its user can read them. Needs the lock.
+    """
     ours = ServerRecord(address, os.getpid(), process_start_time(os.getpid()), token, certificate)
     path = folder / f"{name}.json"
     draft = folder / f"{path.name}.{os.getpid()}"

@@ -1,5 +1,5 @@
-"""KeepStep's Python API: ``run = keepstep.start()`` in a training script, ``keepstep.Client()`` to submit and watch jobs.
-``keepstep.load(path)`` reads a checkpoint.
+"""KeepStep's Python API: ``run = keepstep.start()`` in a training script, ``keepstep.Client()`` to
+submit and watch jobs. ``keepstep.load(path)`` reads a checkpoint.
 
 Importing it loads no framework, no Ray and no server code. Each name loads on first use.
 """

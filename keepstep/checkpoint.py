@@ -14,7 +14,13 @@ from typing import Any
 import numpy as np
 
 from keepstep.snapshot.checkpoints.consolidation import ShardJoiner
-from keepstep.snapshot.checkpoints.export import as_tensor, export_tree, iter_named_values, map_arrays, resolve_export_path
+from keepstep.snapshot.checkpoints.export import (
+    as_tensor,
+    export_tree,
+    iter_named_values,
+    map_arrays,
+    resolve_export_path,
+)
 from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning, StoredArray, StoredFiles
 from keepstep.snapshot.checkpoints.lora import extract_lora_adapter
 from keepstep.state.saved_stages import unpack_stages
@@ -22,11 +28,16 @@ from keepstep.state.sequences import unpack_sequences
 from keepstep.state.tree import StateError, numpy_type
 
 
-def load(path: str | os.PathLike[str], *, stage: int | None = None, rank: int | None = None) -> Checkpoint:
-    """Open a checkpoint: a tar from ``keepstep checkpoints download``, or a checkpoint's folder. It reads no arrays yet.
+def load(
+    path: str | os.PathLike[str], *, stage: int | None = None, rank: int | None = None
+) -> Checkpoint:
+    """Open a checkpoint: a tar from ``keepstep checkpoints download``, or a checkpoint's folder.
 
-    ``stage``: the training to read, from 1, if the job has several; None: the one that saved the checkpoint. ``rank``: take the values
-    that are not sharded only from this rank. Raises StateError if the checkpoint is damaged or incomplete, and OSError.
+    It reads no arrays yet.
+
+    ``stage``: the training to read, from 1, if the job has several; None: the one that saved the
+    checkpoint. ``rank``: take the values that are not sharded only from this rank. Raises
+    StateError if the checkpoint is damaged or incomplete, and OSError.
     """
     try:
         files = StoredFiles(Path(path))
@@ -37,19 +48,34 @@ def load(path: str | os.PathLike[str], *, stage: int | None = None, rank: int | 
 
 @contextmanager
 def _refuse_malformed() -> Iterator[None]:
-    """Raise StateError for a tree that has correct checksums, but another form than KeepStep writes."""
+    """Raise StateError for a tree that has correct checksums, but another form than KeepStep
+    writes.
+    """
     try:
         yield
-    except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RuntimeError, StopIteration) as error:
-        raise StateError(f"the description of the saved state is invalid: {error!r}. Use another checkpoint") from error
+    except (
+        LookupError,
+        TypeError,
+        ValueError,
+        AttributeError,
+        ArithmeticError,
+        RuntimeError,
+        StopIteration,
+    ) as error:
+        raise StateError(
+            f"the description of the saved state is invalid: {error!r}. Use another checkpoint"
+        ) from error
 
 
 class Checkpoint:
-    """The result of ``load``. ``step`` counts the steps of all stages. ``stage`` is one of ``stages``. ``parts`` has the names that the
-    script passed to ``run.restore``.
+    """The result of ``load``.
 
-    The methods join shards, and verify all bytes before they use them. They warn if a value differs between ranks, and then take
-    the lowest rank's. They raise StateError and OSError. Tensors come back on the CPU, or as NumPy arrays if PyTorch is not installed.
+    ``step`` counts the steps of all stages. ``stage`` is one of ``stages``. ``parts`` has the names
+    that the script passed to ``run.restore``.
+
+    The methods join shards, and verify all bytes before they use them. They warn if a value differs
+    between ranks, and then take the lowest rank's. They raise StateError and OSError. Tensors come
+    back on the CPU, or as NumPy arrays if PyTorch is not installed.
     """
 
     @_refuse_malformed()
@@ -66,9 +92,15 @@ class Checkpoint:
         if not 1 <= self.stage <= self.stages:
             raise StateError(f"stage: this checkpoint has stages 1 to {self.stages}, not {stage}")
         if rank is not None and not 0 <= rank < self.world_size:
-            raise StateError(f"rank: this checkpoint has ranks 0 to {self.world_size - 1}, not {rank}")
+            raise StateError(
+                f"rank: this checkpoint has ranks 0 to {self.world_size - 1}, not {rank}"
+            )
         self._saved = [stages[self.stage - 1] for stages, _ in by_rank]
-        self.parts = tuple(dict.fromkeys(name for saved in self._saved for name in (*saved.shared, *saved.own.parts)))
+        self.parts = tuple(
+            dict.fromkeys(
+                name for saved in self._saved for name in (*saved.shared, *saved.own.parts)
+            )
+        )
 
     @_refuse_malformed()
     def read(self, part: str = "model") -> Any:
@@ -77,18 +109,30 @@ class Checkpoint:
 
     def items(self, part: str = "model") -> Iterator[tuple[str, Any]]:
         """Yield (dotted name, value) for a part. It reads one array at a time."""
-        return ((name, map_arrays(value, self._array)) for name, value in iter_named_values(self._named(part)))
+        return (
+            (name, map_arrays(value, self._array))
+            for name, value in iter_named_values(self._named(part))
+        )
 
     @_refuse_malformed()
-    def export(self, path: str | os.PathLike[str], part: str = "model", format: str = "safetensors") -> Path:
+    def export(
+        self, path: str | os.PathLike[str], part: str = "model", format: str = "safetensors"
+    ) -> Path:
         """Write a part, and return the new file or folder.
 
-        "safetensors" writes the file ``path``, or PART.safetensors in it if it is a folder. "dcp" writes a folder for
-        ``torch.distributed.checkpoint``, and needs PyTorch. "peft" writes a folder with the LoRA adapter, for ``from_pretrained``."""
+        "safetensors" writes the file ``path``, or PART.safetensors in it if it is a folder. "dcp"
+        writes a folder for ``torch.distributed.checkpoint``, and needs PyTorch. "peft" writes a
+        folder with the LoRA adapter, for ``from_pretrained``.
+        """
         target = resolve_export_path(Path(path), part, format)
         tree = self._named(part)
         export_tree(
-            extract_lora_adapter(tree, self._saved[0].own.lora.get(part)) if format == "peft" else tree, self._files.read, target, format
+            extract_lora_adapter(tree, self._saved[0].own.lora.get(part))
+            if format == "peft"
+            else tree,
+            self._files.read,
+            target,
+            format,
         )
         return target
 
@@ -100,19 +144,34 @@ class Checkpoint:
     def _tree(self, part: str) -> Any:
         if part not in self.parts:
             where = f"stage {self.stage} of {self.stages}" if self.stages > 1 else "this checkpoint"
-            raise StateError(f"part: {where} has no {part!r}. Choose one of: {', '.join(self.parts)}")
+            raise StateError(
+                f"part: {where} has no {part!r}. Choose one of: {', '.join(self.parts)}"
+            )
         if self._files.manifest.ruined:
-            warnings.warn(f"NaN has ruined the checkpoint of step {self.step}. Use an earlier one", CheckpointWarning, stacklevel=1)
+            warnings.warn(
+                f"NaN has ruined the checkpoint of step {self.step}. Use an earlier one",
+                CheckpointWarning,
+                stacklevel=1,
+            )
         joiner = ShardJoiner(self._rank, cache(self._files.digest))
         tree = joiner.part(part, self._saved)
         names = joiner.differing
         if names:
-            text = f"{len(names)} values of {part} differ between the ranks, such as {names[0] or part}"
-            warnings.warn(f"{text}. You get those of the lowest rank. Set `rank` to choose one", CheckpointWarning, stacklevel=1)
+            text = (
+                f"{len(names)} values of {part} differ between the ranks, "
+                f"such as {names[0] or part}"
+            )
+            warnings.warn(
+                f"{text}. You get those of the lowest rank. Set `rank` to choose one",
+                CheckpointWarning,
+                stacklevel=1,
+            )
         names = joiner.subclasses
         if names:
             text = f"{len(names)} values of {part} were tensor subclasses, such as {names[0]}"
-            warnings.warn(f"{text}. You get the plain tensors inside them", CheckpointWarning, stacklevel=1)
+            warnings.warn(
+                f"{text}. You get the plain tensors inside them", CheckpointWarning, stacklevel=1
+            )
         return tree
 
     @_refuse_malformed()
@@ -125,5 +184,8 @@ class Checkpoint:
             found = np.frombuffer(data, numpy_type(spec.dtype)).reshape(spec.shape)
         except (TypeError, ImportError) as error:
             library = "torch" if spec.kind == "torch" else "ml_dtypes"
-            raise StateError(f"{spec.path} has the type {spec.dtype}, which NumPy lacks. Install {library}, or export the part") from error
+            raise StateError(
+                f"{spec.path} has the type {spec.dtype}, which NumPy lacks. "
+                f"Install {library}, or export the part"
+            ) from error
         return found[()] if spec.kind == "scalar" else found

@@ -1,4 +1,7 @@
-"""What Python 3.10 and Windows lack. Jobs may use the former, and the client and scripts that run alone may use both."""
+"""What Python 3.10 and Windows lack.
+
+Jobs may use the former, and the client and scripts that run alone may use both.
+"""
 
 from __future__ import annotations
 

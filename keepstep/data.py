@@ -1,7 +1,8 @@
 """Shuffled training data that resumes at the exact batch, for NumPy, torch and tf.data.
 
-The order depends only on the seed and the epoch, not on the number of ranks: ``batch_size`` counts the samples of all ranks together, and
-each rank takes its part of every batch. Each epoch uses every sample once, but drops a last batch with fewer samples than ranks.
+The order depends only on the seed and the epoch, not on the number of ranks: ``batch_size`` counts
+the samples of all ranks together, and each rank takes its part of every batch. Each epoch uses
+every sample once, but drops a last batch with fewer samples than ranks.
 """
 
 from __future__ import annotations
@@ -28,42 +29,62 @@ __all__ = ["Batches", "mark_repeatable", "set_prefetch_depth", "timed"]
 
 
 def set_prefetch_depth(data: Any, depth: int) -> None:
-    """State how many batches of ``data`` the training thread has fetched, but not used, when it calls ``run.step``.
+    """State how many batches of ``data`` the training thread has fetched, but not used, when it
+    calls ``run.step``.
 
-    ``data`` is the ``Batches`` or the loader that you then pass to ``run.restore``. Batches in the queue of another thread or in a
-    loader's workers do not count. Raises ValueError."""
+    ``data`` is the ``Batches`` or the loader that you then pass to ``run.restore``. Batches in the
+    queue of another thread or in a loader's workers do not count. Raises ValueError.
+    """
     if not isinstance_by_name(data, BATCHES, LOADER, *PREPARED):
-        raise ValueError(f"data is a {type(data).__name__}, but must be the Batches or the loader that you pass to run.restore")
+        raise ValueError(
+            f"data is a {type(data).__name__}, but must be the Batches or the loader that you "
+            "pass to run.restore"
+        )
     if type(depth) is not int or depth < 0:
         raise ValueError(f"depth is {depth!r}, but must be a whole number of batches, 0 or more")
     vars(data)[STATED_DEPTH] = depth
 
 
 def mark_repeatable(source: Any) -> Any:
-    """State that an ``IterableDataset`` or a sampler gives each epoch the same order again after a restart. Return it."""
+    """State that an ``IterableDataset`` or a sampler gives each epoch the same order again after a
+    restart.
+
+    Return it.
+    """
     vars(source)[REPEATABLE] = True
     return source
 
 
 class Batches:
-    """Iterate over this rank's part of each batch, from the current position to the end of the epoch.
+    """Iterate over this rank's part of each batch, from the current position to the end of the
+    epoch.
 
-    ``data`` is an array or tensor, a tuple of them with the same first dimension, or a number of samples. With a number, each batch is an
-    int64 array of sample indices. ``rank`` and ``world_size`` default to the launcher's. Raises ValueError naming the argument.
+    ``data`` is an array or tensor, a tuple of them with the same first dimension, or a number of
+    samples. With a number, each batch is an int64 array of sample indices. ``rank`` and
+    ``world_size`` default to the launcher's. Raises ValueError naming the argument.
 
-    The position counts the batches that training has used, not those that wait in a prefetcher. After ``dataset``, it counts calls of
-    ``run.step``.
+    The position counts the batches that training has used, not those that wait in a prefetcher.
+    After ``dataset``, it counts calls of ``run.step``.
     """
 
     def __init__(
-        self, data: Any, batch_size: int, *, seed: int = 0, shuffle: bool = True, rank: int | None = None, world_size: int | None = None
+        self,
+        data: Any,
+        batch_size: int,
+        *,
+        seed: int = 0,
+        shuffle: bool = True,
+        rank: int | None = None,
+        world_size: int | None = None,
     ) -> None:
         environment = read_environment()
         place = environment.place
         self.rank = place.rank if rank is None else rank
         self.world_size = place.world_size if world_size is None else world_size
         # A job that has shrunk drops the same last batch as with all its ranks.
-        self._fewest = max(place.world_size, environment.full_world_size) if world_size is None else world_size
+        self._fewest = (
+            max(place.world_size, environment.full_world_size) if world_size is None else world_size
+        )
         self.length = _length(data)
         self.batch_size = batch_size
         self.seed = seed
@@ -80,11 +101,14 @@ class Batches:
         self._whole = False  # TensorFlow takes this rank's part of each batch
         self._order: tuple[int, Any] | None = None
         if not 0 <= self.rank < self.world_size:
-            raise ValueError(f"rank is {self.rank}, but must be between 0 and {self.world_size - 1} (world_size - 1)")
+            raise ValueError(
+                f"rank is {self.rank}, but must be between 0 and {self.world_size - 1} "
+                "(world_size - 1)"
+            )
         if not self.world_size <= batch_size <= self.length:
             raise ValueError(
-                f"batch_size is {batch_size}, but must be between {self.world_size} (ranks) and {self.length} (samples). "
-                "It counts the samples of all ranks in one step"
+                f"batch_size is {batch_size}, but must be between {self.world_size} (ranks) and "
+                f"{self.length} (samples). It counts the samples of all ranks in one step"
             )
 
     @property
@@ -114,7 +138,11 @@ class Batches:
         """Yield this rank's part of each batch that is left in the epoch."""
         epoch, numbers = self.remaining()
         # With sample indices or tf.data, the real loading happens elsewhere.
-        pick = _pick if self._counts_steps or isinstance(self._data, int) else STOPWATCH.timed(DATA_WAIT, _pick)
+        pick = (
+            _pick
+            if self._counts_steps or isinstance(self._data, int)
+            else STOPWATCH.timed(DATA_WAIT, _pick)
+        )
         batches = (pick(self._data, self.samples(epoch, number)) for number in numbers)
         yield from batches if self._counts_steps else self.counted(batches)
 
@@ -159,10 +187,13 @@ class Batches:
             self.is_endless = False
 
     def loader(self, dataset: Any, **options: Any) -> BatchesLoader:
-        """Return a torch DataLoader that follows this object's order and position: ``for x, y in data.loader(dataset, num_workers=2):``.
+        """Return a torch DataLoader that follows this object's order and position:
+        ``for x, y in data.loader(dataset, num_workers=2):``.
 
-        ``dataset`` must have as many samples as ``data``. ``options`` are passed to DataLoader. Batches that workers fetched ahead do not
-        count as used. Raises ValueError naming the argument."""
+        ``dataset`` must have as many samples as ``data``. ``options`` are passed to DataLoader.
+        Batches that workers fetched ahead do not count as used. Raises ValueError naming the
+        argument.
+        """
         from keepstep.frameworks.pytorch.loaders.batches_loader import BatchesLoader
 
         return BatchesLoader(self, dataset, options)
@@ -170,8 +201,10 @@ class Batches:
     def dataset(self) -> Any:
         """Return a tf.data.Dataset for ``fit(data.dataset(), epochs=E, initial_epoch=data.epoch)``.
 
-        Each iteration runs from the current position to the end of the epoch. With ``multi_worker_mirrored``, it has the batches of all
-        ranks, because ``fit`` and ``experimental_distribute_dataset`` split them. Do not repeat, cache or shuffle it."""
+        Each iteration runs from the current position to the end of the epoch. With
+        ``multi_worker_mirrored``, it has the batches of all ranks, because ``fit`` and
+        ``experimental_distribute_dataset`` split them. Do not repeat, cache or shuffle it.
+        """
         import tensorflow as tf
 
         from keepstep.frameworks.tensorflow.adapter import MULTI_WORKER
@@ -182,10 +215,18 @@ class Batches:
         def signature(array: Any) -> Any:
             return tf.TensorSpec((None, *array.shape[1:]), array.dtype)
 
-        specs = tuple(signature(array) for array in sample) if isinstance(sample, tuple) else signature(sample)
+        specs = (
+            tuple(signature(array) for array in sample)
+            if isinstance(sample, tuple)
+            else signature(sample)
+        )
         options = tf.data.Options()
-        options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.DATA
-        dataset = tf.data.Dataset.from_generator(lambda: iter(self), output_signature=specs).with_options(options)
+        options.experimental_distribute.auto_shard_policy = (
+            tf.data.experimental.AutoShardPolicy.DATA
+        )
+        dataset = tf.data.Dataset.from_generator(
+            lambda: iter(self), output_signature=specs
+        ).with_options(options)
         dataset.keepstep_batches = self  # for the Keras callback
         return dataset
 
@@ -213,16 +254,22 @@ class Batches:
         """Move to a saved position. Raises StateError if it belongs to other data."""
         for name in ("length", "seed", "shuffle"):
             if state[name] != getattr(self, name):
-                raise StateError(f"data: {name} is {getattr(self, name)} now, but was {state[name]}. Use the same data and seed")
+                raise StateError(
+                    f"data: {name} is {getattr(self, name)} now, but was {state[name]}. "
+                    "Use the same data and seed"
+                )
         if state["sample"] % self.batch_size:
             raise StateError(
-                f"data: cannot resume at sample {state['sample']}, in the middle of a batch of {self.batch_size}. Use the same batch_size"
+                f"data: cannot resume at sample {state['sample']}, "
+                f"in the middle of a batch of {self.batch_size}. Use the same batch_size"
             )
         epoch = state["epoch"]
         batch = state["sample"] // self.batch_size
         # Fewer ranks may have stopped before a last batch that is too small now.
         self._epoch, self._batch = (epoch, batch) if batch < len(self) else (epoch + 1, 0)
-        self._before_feed = self._epoch * len(self) + self._batch - (self.feed.used() if self.feed else 0)
+        self._before_feed = (
+            self._epoch * len(self) + self._batch - (self.feed.used() if self.feed else 0)
+        )
 
     def remaining(self) -> tuple[int, range]:
         """Return (epoch, indices of the batches left in it)."""
@@ -245,7 +292,11 @@ class Batches:
     def _permutation(self, epoch: int) -> Any:
         known = self._order  # tf.data may still read the previous epoch in another thread
         if known is None or known[0] != epoch:
-            order = np.random.default_rng([self.seed, epoch]).permutation(self.length) if self.shuffle else np.arange(self.length)
+            order = (
+                np.random.default_rng([self.seed, epoch]).permutation(self.length)
+                if self.shuffle
+                else np.arange(self.length)
+            )
             known = self._order = (epoch, order)
         return known[1]
 
@@ -257,7 +308,10 @@ def _length(data: Any) -> int:
         return len(data)
     lengths = {len(array) for array in data}
     if len(lengths) != 1:
-        raise ValueError(f"data: the arrays have different lengths, {sorted(lengths)}. All must have the same number of samples")
+        raise ValueError(
+            f"data: the arrays have different lengths, {sorted(lengths)}. "
+            "All must have the same number of samples"
+        )
     return lengths.pop()
 
 

@@ -46,7 +46,9 @@ class Reason(StrEnum):
 
     # In several states
     UNREACHABLE = "Unreachable"
-    """no answer for 10 s from the cluster, or from ranks that may still train. No restart until they have ended"""
+    """no answer for 10 s from the cluster, or from ranks that may still train. No restart until
+    they have ended
+    """
     NOT_REMOVED = "NotRemoved"
     """part of an old attempt could not be removed. The message says what and where"""
 
@@ -62,7 +64,9 @@ class Reason(StrEnum):
     STOPPED = "Stopped"
     """the attempt of a cancelled job"""
     TAKEN_DOWN = "TakenDown"
-    """`keepstep down` saved the job and ended the cluster. It continues after the next `keepstep up`"""
+    """`keepstep down` saved the job and ended the cluster. It continues after the next
+    `keepstep up`
+    """
 
     # Stopped by KeepStep
     AT_RUNG = "AtRung"
@@ -74,17 +78,23 @@ class Reason(StrEnum):
 
     # Back into the queue, at no cost to the restart budget
     PREEMPTED = "Preempted"
-    """the job made room for another one, or left a node before its deadline. The message says which"""
+    """the job made room for another one, or left a node before its deadline. The message
+    says which
+    """
     TOO_FEW_NODES = "TooFewNodes"
     """the job started on fewer nodes because of `min_nodes`, but its script needs all"""
 
     # The attempt was lost; another one follows
     GROUP_LOST = "GroupLost"
-    """Ray no longer knows the attempt's processes. For a job: its last attempt was lost in any way"""
+    """Ray no longer knows the attempt's processes. For a job: its last attempt was lost
+    in any way
+    """
     NODE_LOST = "NodeLost"
     """a node left the cluster, or its agent did not return"""
     CANNOT_START = "CannotStart"
-    """a node could not create the working directory, the runtime or the launcher, or its GPUs keep failing"""
+    """a node could not create the working directory, the runtime or the launcher, or its GPUs keep
+    failing
+    """
     START_TIMEOUT = "StartTimeout"
     """nodes did not respond, or were not ready, in time"""
     PROCESSES_STUCK = "ProcessesStuck"
@@ -110,7 +120,9 @@ class Reason(StrEnum):
     PROTECTION_TOO_LOW = "ProtectionTooLow"
     """the job would train with less than `restart.min_protection`"""
     NO_PROGRESS = "NoProgress"
-    """the script keeps crashing or hanging without a new step. For a lost attempt: any failure repeats"""
+    """the script keeps crashing or hanging without a new step. For a lost attempt: any failure
+    repeats
+    """
     BUDGET_SPENT = "BudgetSpent"
     """too often out of memory without a new step. For a lost attempt: another budget is spent"""
     NO_VALID_CHECKPOINT = "NoValidCheckpoint"
@@ -130,7 +142,9 @@ class Reason(StrEnum):
 class EventReason(StrEnum):
     """Events in a job's history, besides its state changes, which have a ``Reason``.
 
-    Add one only if a user, or our own code, must act differently on it. Details belong in the message."""
+    Add one only if a user, or our own code, must act differently on it. Details belong in the
+    message.
+    """
 
     # User actions
     MADE_PREEMPTIBLE = "MadePreemptible"
@@ -156,7 +170,9 @@ class EventReason(StrEnum):
     RESTORING = "Restoring"
     """which state training continues from, and which files a restart keeps"""
     STARTED_OVER = "StartedOver"
-    """a restart began the training again, or may have. The message says which, and how many steps that cost"""
+    """a restart began the training again, or may have. The message says which, and how many steps
+    that cost
+    """
     STATE_UNUSABLE = "StateUnusable"
     """a snapshot, its copy on another node or a checkpoint is damaged or cannot be read"""
     FILES_KEPT = "FilesKept"
@@ -168,7 +184,9 @@ class EventReason(StrEnum):
 
     # Changing nodes
     NODES_CHANGING = "NodesChanging"
-    """a node is drained, granted or taken back, ranks pause to move, or the job's copy moves or ends"""
+    """a node is drained, granted or taken back, ranks pause to move, or the job's copy moves or
+    ends
+    """
     PREEMPTING = "Preempting"
     """other jobs make room for this one"""
     NODES_CHANGED = "NodesChanged"
@@ -208,13 +226,17 @@ class EventReason(StrEnum):
     STATE_CHANGED = "StateChanged"
     """parts changed, replicas were dropped, an epoch was empty, or a state may be another's"""
     SETTINGS_CHANGED = "SettingsChanged"
-    """the script has other settings than when the restored state was saved, or a retry other inputs"""
+    """the script has other settings than when the restored state was saved, or a retry
+    other inputs
+    """
     LOOP_STARTS_OVER = "LoopStartsOver"
     """the loop ignores the restored step, so the job trains too long"""
     RANKS_NOT_JOINED = "RanksNotJoined"
     """each JAX rank seems to train its own model"""
     WORK_SKIPPED = "WorkSkipped"
-    """a restart can skip work after `run.step()` or code that failed, cut repeated steps short, or lose files"""
+    """a restart can skip work after `run.step()` or code that failed, cut repeated steps short, or
+    lose files
+    """
     RESUME_VERIFIED = "ResumeVerified"
     """a step that was repeated after a restart had the same result in samples of the state"""
     RESUME_UNVERIFIED = "ResumeUnverified"
@@ -224,11 +246,15 @@ class EventReason(StrEnum):
     CURVE_JUMPED = "CurveJumped"
     """after a resume that stayed unverified, a loss is back at its first value"""
     LONG_PAUSE = "LongPause"
-    """no step for a while. The message says which rank is busy and where, which GPU is not free, or for how long"""
+    """no step for a while. The message says which rank is busy and where, which GPU is not free, or
+    for how long
+    """
     STAGE_STARTED = "StageStarted"
     """the script begins another training"""
     PACKAGE_CONFLICT = "PackageConflict"
-    """the job's packages replace an installed framework, are held back by one, or break a package"""
+    """the job's packages replace an installed framework, are held back by one, or break a
+    package
+    """
     COLD_START = "ColdStart"
     """the script needs a new interpreter instead of a warm one, or must import a library itself"""
     VARIABLE_IGNORED = "VariableIgnored"
@@ -266,11 +292,16 @@ class EventReason(StrEnum):
     MEMORY_NOT_LIMITED = "MemoryNotLimited"
     """the job runs as its project's Unix user, but a node cannot enforce `memory_gb`"""
     RECORD_INCOMPLETE = "RecordIncomplete"
-    """output, files, values of curves, events or invalid reports were left out, or may be incomplete"""
+    """output, files, values of curves, events or invalid reports were left out, or may be
+    incomplete
+    """
 
 
 # Part of each SnapshotsDegraded that is about time, not about memory.
-COPIES_BLOCK = "From now on, KeepStep copies the state inside run.step, so snapshots pause training for longer or come less often"
+COPIES_BLOCK = (
+    "From now on, KeepStep copies the state inside run.step, "
+    "so snapshots pause training for longer or come less often"
+)
 
 
 class WarningScope(Enum):
@@ -307,7 +338,14 @@ WARNINGS: dict[str, WarningScope] = {
     EventReason.COST_UNKNOWN: WarningScope.NO_RESUME,
 }
 # Warnings that may return for weeks, each time with other figures. The newest says the most.
-RECURRING = frozenset({EventReason.SAVING_OVERDUE, EventReason.DIVERGED, EventReason.REPLICAS_DIFFER, EventReason.SLOWDOWN})
+RECURRING = frozenset(
+    {
+        EventReason.SAVING_OVERDUE,
+        EventReason.DIVERGED,
+        EventReason.REPLICAS_DIFFER,
+        EventReason.SLOWDOWN,
+    }
+)
 
 
 def mark_source(message: str, source: str = "job") -> str:

@@ -1,8 +1,10 @@
-"""The API inside a training script: ``run = keepstep.start()``, ``run.restore``, ``run.step`` and ``run.should_stop``.
+"""The API inside a training script: ``run = keepstep.start()``, ``run.restore``, ``run.step`` and
+``run.should_stop``.
 
 - Steps count from 1, across restarts. A snapshot holds the state right after a finished step.
 - Each ``restore`` begins a stage with its own state and steps. See ``keepstep.rank.stages``.
-- A snapshot that fails never ends training. State that cannot be saved raises an error at the first snapshot.
+- A snapshot that fails never ends training. State that cannot be saved raises an error at the first
+  snapshot.
 - Without KeepStep's launcher, the same script runs alone and leaves no files behind.
 
 ``Run`` has only what scripts use. Everything else is in ``keepstep.rank.session``.
@@ -49,8 +51,8 @@ _RESERVED = ("step", "source")
 class Run:
     """This process's rank in the job. Create it with ``keepstep.start``.
 
-    ``rank``, ``world_size`` and ``local_rank`` have the same meaning as in torchrun. ``device`` is a torch.device or None. ``strategy`` is
-    a tf.distribute strategy or None.
+    ``rank``, ``world_size`` and ``local_rank`` have the same meaning as in torchrun. ``device`` is
+    a torch.device or None. ``strategy`` is a tf.distribute strategy or None.
     """
 
     def __init__(self, environment: RankConfig, framework: FrameworkAdapter) -> None:
@@ -65,7 +67,10 @@ class Run:
 
     @property
     def steps(self) -> int:
-        """The finished steps of this stage, including those before a restart. Before ``restore``, the step that it will load."""
+        """The finished steps of this stage, including those before a restart.
+
+        Before ``restore``, the step that it will load.
+        """
         stage = self._session.stage
         if stage.steps_elsewhere is None:
             stage.asked_step = True
@@ -78,13 +83,21 @@ class Run:
 
     @property
     def should_stop(self) -> bool:
-        """True if the job is being stopped: leave the training loop. All ranks see it after the same step."""
+        """True if the job is being stopped: leave the training loop.
+
+        All ranks see it after the same step.
+        """
         stop = self._session.stop
         stage = self._session.stage
         # A script that has seen it may leave only between epochs.
         is_delayed = stage.epoch_ends.delays_stop() and not stop.seen
         is_delayed = is_delayed or (self._session.snapshots.is_repeating and not stop.seen)
-        return not is_delayed and stop.requested and not stage.window.steps and stop.is_due(stage.job_steps)
+        return (
+            not is_delayed
+            and stop.requested
+            and not stage.window.steps
+            and stop.is_due(stage.job_steps)
+        )
 
     @property
     def force_fp32(self) -> bool:
@@ -92,26 +105,43 @@ class Run:
         return False
 
     def restore(self, *, elastic: bool = False, **parts: Any) -> SimpleNamespace:
-        """Restore the newest valid state into the given parts, bit for bit, and save these parts from now on.
+        """Restore the newest valid state into the given parts, bit for bit, and save these parts
+        from now on.
 
-        A part can be any object with ``state_dict`` and ``load_state_dict``, a Keras model, a random generator, or a tree of arrays. Use
-        the returned tree, and pass the new one to each ``step``, unless you only change it in place. Call ``restore`` after creating
-        everything and before the first step. Calling it again begins the next stage, with its own state and steps. With ``elastic=True``,
-        the job may resume with a different number of ranks.
+        A part can be any object with ``state_dict`` and ``load_state_dict``, a Keras model, a
+        random generator, or a tree of arrays. Use the returned tree, and pass the new one to each
+        ``step``, unless you only change it in place. Call ``restore`` after creating everything and
+        before the first step. Calling it again begins the next stage, with its own state and steps.
+        With ``elastic=True``, the job may resume with a different number of ranks.
 
-        Returns an object with ``step`` (0 if nothing was restored), ``source`` and one attribute per part. Raises StateError.
+        Returns an object with ``step`` (0 if nothing was restored), ``source`` and one attribute
+        per part. Raises StateError.
         """
         adopt_calling_package()
         session = self._session
-        if session.stage.restored and not self.steps and not parts.keys() & session.stage.parts.keys():
-            raise StateError("restore: called twice before the first step. Pass all parts in one call")
+        if (
+            session.stage.restored
+            and not self.steps
+            and not parts.keys() & session.stage.parts.keys()
+        ):
+            raise StateError(
+                "restore: called twice before the first step. Pass all parts in one call"
+            )
         if session.stage.stepped and not session.stage.restored:
-            raise StateError(f"restore: called after step {self.steps}. Call it before the first step")
+            raise StateError(
+                f"restore: called after step {self.steps}. Call it before the first step"
+            )
         if not isinstance(elastic, bool):
-            raise StateError("restore: `elastic` is an option and takes True or False. Choose another name for this part")
+            raise StateError(
+                "restore: `elastic` is an option and takes True or False. "
+                "Choose another name for this part"
+            )
         clash = sorted(set(parts) & set(_RESERVED))
         if clash:
-            raise StateError(f"restore: a part cannot be named {clash[0]!r}, because the result uses that name. Choose another name")
+            raise StateError(
+                f"restore: a part cannot be named {clash[0]!r}, "
+                "because the result uses that name. Choose another name"
+            )
         _warn_about_versions(session.environment)  # DeepSpeed starts after keepstep.start()
         for part in parts.values():
             if isinstance_by_name(part, *PREPARED) and not find_loader_position(part):
@@ -122,10 +152,14 @@ class Run:
         return SimpleNamespace(step=self.steps, source=str(source), **session.stage.parts)
 
     def step(self, **values: Any) -> None:
-        """Mark a step as finished. Call it last in the loop: a restart resumes right after it and may skip work that comes later.
+        """Mark a step as finished.
 
-        ``values`` are metrics (numbers or one-element tensors), or new trees for parts passed to ``restore``. Raises StateError naming the
-        path of a value that cannot be saved, or if no snapshot fits into memory. Raises ValueError for a metric that is not a number.
+        Call it last in the loop: a restart resumes right after it and may skip work that comes
+        later.
+
+        ``values`` are metrics (numbers or one-element tensors), or new trees for parts passed to
+        ``restore``. Raises StateError naming the path of a value that cannot be saved, or if no
+        snapshot fits into memory. Raises ValueError for a metric that is not a number.
         """
         session = self._session
         stage = session.stage
@@ -143,7 +177,9 @@ class Run:
             session.release_staged()
         snapshots.agree_on_interval()
         if session.stop.requested and not snapshots.is_repeating:
-            session.agreement.agree_on_stop(stage.job_steps, self._step_seconds + snapshots.interval.backlog_s)
+            session.agreement.agree_on_stop(
+                stage.job_steps, self._step_seconds + snapshots.interval.backlog_s
+            )
         if reporter.status_page:
             snapshots.verifier.step_finished(values, self._step_seconds)
             publishes = values or is_first  # the first step marks where the history continues
@@ -158,9 +194,12 @@ class Run:
         stage.step_ended = time.perf_counter()
 
     def phase(self, name: str) -> AbstractContextManager[None]:
-        """Announce long work between steps, so that KeepStep does not take it for a hang: ``with run.phase("eval"):``.
+        """Announce long work between steps, so that KeepStep does not take it for a hang:
+        ``with run.phase("eval"):``.
 
-        Other phases are "compile", "save" and "restore". A phase begins by waiting for a snapshot that is still being copied."""
+        Other phases are "compile", "save" and "restore". A phase begins by waiting for a snapshot
+        that is still being copied.
+        """
         self._session.snapshots.background.before_change()  # an evaluation may swap the weights
         return self._session.reporter.phase(name)
 
@@ -170,9 +209,13 @@ class Run:
 
 
 class TrialRun(Run):
-    """Logs fingerprints, pauses where the trial is to be disturbed, and ends the script after the trial's last step."""
+    """Logs fingerprints, pauses where the trial is to be disturbed, and ends the script after the
+    trial's last step.
+    """
 
-    def __init__(self, environment: RankConfig, framework: FrameworkAdapter, may_seed: bool) -> None:
+    def __init__(
+        self, environment: RankConfig, framework: FrameworkAdapter, may_seed: bool
+    ) -> None:
         super().__init__(environment, framework)
         assert environment.trial is not None
         self._trial = trial = environment.trial
@@ -196,7 +239,11 @@ class TrialRun(Run):
             os.kill(os.getpid(), signal.SIGKILL)
         stage = self._session.stage
         parts = stage.parts
-        metrics = {name: value for name, value in values.items() if name not in parts or not is_new_state(value, parts[name])}
+        metrics = {
+            name: value
+            for name, value in values.items()
+            if name not in parts or not is_new_state(value, parts[name])
+        }
         super().step(**values)
         step = self.job_steps
         if self._checks_fp32 and (problem := find_fp32_problem(stage.parts)):
@@ -218,16 +265,33 @@ class TrialRun(Run):
         trees: list[tuple[str, Any]] = []
         if stage.restored:
             shared, own = self._session.framework.capture(stage.parts)
-            attached = {name: state() for name, state in stage.attached.items() if name != PREFETCHING}
-            trees = [*shared.items(), *own.parts.items(), ("random", own.random), ("attached", attached)]
-        numbers = {name: float(value.item() if hasattr(value, "item") else value) for name, value in metrics.items()}
-        folders = [os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)]
-        for line in format_fingerprints(step, fingerprint_state(trees, numbers, [*folders, os.getcwd()])):
+            attached = {
+                name: state() for name, state in stage.attached.items() if name != PREFETCHING
+            }
+            trees = [
+                *shared.items(),
+                *own.parts.items(),
+                ("random", own.random),
+                ("attached", attached),
+            ]
+        numbers = {
+            name: float(value.item() if hasattr(value, "item") else value)
+            for name, value in metrics.items()
+        }
+        folders = [
+            os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)
+        ]
+        for line in format_fingerprints(
+            step, fingerprint_state(trees, numbers, [*folders, os.getcwd()])
+        ):
             # Scripts replace sys.stderr, for example to silence all ranks but one.
             os.write(2, line.encode())
 
     def _wait_for_signal(self) -> None:
-        """Wait for SIGKILL or SIGTERM. All ranks wait after the same step, so they need not agree on where to stop."""
+        """Wait for SIGKILL or SIGTERM.
+
+        All ranks wait after the same step, so they need not agree on where to stop.
+        """
         self._session.save_last_step()
         with self.phase(RankPhase.EVAL):  # in the phase PAUSED, the coordinator would move the job
             self._session.stop.wait_for_request()
@@ -236,12 +300,16 @@ class TrialRun(Run):
 
 
 def start(framework: str | None = None, strategy: str | None = None) -> Run:
-    """Join the job's process group, or run alone if there is no job. Call it before creating the model.
+    """Join the job's process group, or run alone if there is no job.
 
-    ``framework`` is "pytorch", "tensorflow", "jax" or "plain". It defaults to the job's framework, then to the one that is imported.
-    ``strategy`` is for a script that works with only one, also when it runs alone. In a serving rank, this call never returns.
-    Further calls end the current stage, and return the same object.
-    Raises BadEnvironment, RuntimeError, and NestedLauncher if another process has started as this rank.
+    Call it before creating the model.
+
+    ``framework`` is "pytorch", "tensorflow", "jax" or "plain". It defaults to the job's framework,
+    then to the one that is imported. ``strategy`` is for a script that works with only one, also
+    when it runs alone. In a serving rank, this call never returns. Further calls end the current
+    stage, and return the same object.
+    Raises BadEnvironment, RuntimeError, and NestedLauncher if another process has started as this
+    rank.
     """
     global started_by_script
     adopt_calling_package()
@@ -251,7 +319,12 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     return started_by_script
 
 
-def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter: type[FrameworkAdapter] | None = None) -> Run:
+def _start(
+    framework: str | None,
+    strategy: str | None,
+    may_seed: bool,
+    adapter: type[FrameworkAdapter] | None = None,
+) -> Run:
     global _started
     if _started is not None:
         _started._session.end_stage()
@@ -262,14 +335,24 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter:
         if mismatch is RIVAL:
             mark_secondary_training()
         step_down(mismatch)
-        environment = read_environment({name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")})
+        environment = read_environment(
+            {name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")}
+        )
     if strategy is not None:
         framework = framework_of_strategy(strategy)
-        is_same = environment.strategy == strategy or {environment.strategy, strategy} == {"auto", "ddp"}
+        is_same = environment.strategy == strategy or {environment.strategy, strategy} == {
+            "auto",
+            "ddp",
+        }
         if environment.shm and not is_same:
-            raise RuntimeError(f"keepstep.start: this script needs `framework: {framework}` and `strategy: {strategy}` in the job spec")
+            raise RuntimeError(
+                f"keepstep.start: this script needs `framework: {framework}` and `strategy: "
+                f"{strategy}` in the job spec"
+            )
         environment = replace(environment, strategy=strategy)
-    adapter = adapter or load_adapter_class(framework or environment.framework, environment.strategy)
+    adapter = adapter or load_adapter_class(
+        framework or environment.framework, environment.strategy
+    )
     _warn_about_versions(environment)  # before the first call that such a version may break
     if is_serving_role(environment.role):
         server = adapter.serve(environment)  # it runs as long as this reference exists
@@ -287,7 +370,9 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter:
 
 
 def _warn_about_versions(environment: RankConfig) -> None:
-    for text in sorted(set(find_untested_libraries()) - _untested) if environment.place.rank == 0 else ():
+    for text in (
+        sorted(set(find_untested_libraries()) - _untested) if environment.place.rank == 0 else ()
+    ):
         _untested.add(text)
         print(f"keepstep: {text}", file=sys.stderr, flush=True)
         if environment.shm:
@@ -315,7 +400,10 @@ _untested: set[str] = set()  # warnings that were given
 
 
 def current_or_start(framework: str, adapter: type[FrameworkAdapter] | None = None) -> Run:
-    """Return this process's run, and start it unless the script has. For integrations with training loops."""
+    """Return this process's run, and start it unless the script has.
+
+    For integrations with training loops.
+    """
     # By now, the script has set its own seeds.
     run = _started or _start(framework, None, may_seed=False, adapter=adapter)
     run._session.is_unasked = started_by_script is None

@@ -1,6 +1,7 @@
-"""Backs up and restores the database. A backup is one SQLite file, whichever database it comes from.
+"""Backs up and restores the database.
 
-Both work on a temporary file, so an interruption leaves nothing half-made in place.
+A backup is one SQLite file, whichever database it comes from. Both work on a temporary file, so an
+interruption leaves nothing half-made in place.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ from orchestrator import maintenance
 from orchestrator.adapters.db import schema
 from orchestrator.adapters.db.database_copy import backup_file, copy_database
 from orchestrator.adapters.db.engine import sqlite_path
-from orchestrator.adapters.db.repositories.leases import DatabaseInUseError, SqlLeases, lock_sqlite_file
+from orchestrator.adapters.db.repositories.leases import (
+    DatabaseInUseError,
+    SqlLeases,
+    lock_sqlite_file,
+)
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.location_check import require_files
 from orchestrator.errors import Unavailable
@@ -31,18 +36,31 @@ from workers.storage.folders import sync_folder
 
 
 def back_up_database(settings: ServerSettings, file: Path) -> int:
-    """Write the database to a new ``file`` that only you can read. Return the number of rows. Raises SettingsError, Unavailable."""
-    exists = SettingsError(f"FILE: {file} already exists; choose a new name, so that the older backup stays")
+    """Write the database to a new ``file`` that only you can read.
+
+    Return the number of rows. Raises SettingsError, Unavailable.
+    """
+    exists = SettingsError(
+        f"FILE: {file} already exists; choose a new name, so that the older backup stays"
+    )
     if os.path.lexists(file):
         raise exists
     if not maintenance.database_exists(settings):
-        raise SettingsError(f"no database found at {settings.database_url}; check --state-dir and KEEPSTEP_DATABASE_URL")
-    with maintenance.open_database(settings.database_url) as source, _temporary_file(file) as partial:
+        raise SettingsError(
+            f"no database found at {settings.database_url}; "
+            "check --state-dir and KEEPSTEP_DATABASE_URL"
+        )
+    with (
+        maintenance.open_database(settings.database_url) as source,
+        _temporary_file(file) as partial,
+    ):
         try:
             with backup_file(partial, "rw") as target:
                 rows = copy_database(source, target)
         except DatabaseError as error:
-            raise SettingsError(f"database: it is damaged ({error.orig}); restore an earlier backup") from error
+            raise SettingsError(
+                f"database: it is damaged ({error.orig}); restore an earlier backup"
+            ) from error
         except Unavailable as error:
             raise Unavailable(f"{file} was not written: {_cause(error)}") from error
         if os.path.lexists(file):
@@ -52,14 +70,24 @@ def back_up_database(settings: ServerSettings, file: Path) -> int:
     return rows
 
 
-def restore_database(settings: ServerSettings, file: Path, force: bool) -> tuple[BackupReconciliation, str | None]:
+def restore_database(
+    settings: ServerSettings, file: Path, force: bool
+) -> tuple[BackupReconciliation, str | None]:
     """Make the backup in ``file`` the database, and upgrade it. Raises SettingsError, Unavailable.
 
-    PostgreSQL must be empty. ``force``: replace a SQLite database. The second result is the folder that then holds the old one."""
+    PostgreSQL must be empty. ``force``: replace a SQLite database. The second result is the folder
+    that then holds the old one.
+    """
     path = sqlite_path(settings.database_url)
-    with _no_server(settings), _temporary_file(path or settings.state_dir / "restored.db") as partial:
+    with (
+        _no_server(settings),
+        _temporary_file(path or settings.state_dir / "restored.db") as partial,
+    ):
         if path is not None and path.exists() and not force:
-            raise SettingsError(f"{path} already exists; add --force to replace it with the backup. KeepStep keeps the old file")
+            raise SettingsError(
+                f"{path} already exists; add --force to replace it with the backup. "
+                "KeepStep keeps the old file"
+            )
         with maintenance.open_database(URL.create("sqlite", database=str(partial))) as staged:
             fence = _load(file, staged)
             require_files(SqlStore(staged), settings.storage)
@@ -90,18 +118,32 @@ def _load(file: Path, staged: Engine) -> int:
         # grow more slowly than milliseconds.
         return SqlLeases(staged).reset(at_least=int(time.time() * 1000))
     except (SQLAlchemyError, CommandError, Unavailable, schema.SchemaTooOldError) as error:
-        raise SettingsError(f"FILE: cannot load {file} as a backup ({_cause(error)}); use one that `keepstep db backup` wrote") from error
+        raise SettingsError(
+            f"FILE: cannot load {file} as a backup ({_cause(error)}); "
+            "use one that `keepstep db backup` wrote"
+        ) from error
 
 
 def _cause(error: Exception) -> str:
     """Return what went wrong, without advice that is meant for a running server."""
-    return str(getattr(error, "orig", None) or getattr(error.__cause__, "orig", None) or error).partition("; ")[0].strip()
+    return (
+        str(getattr(error, "orig", None) or getattr(error.__cause__, "orig", None) or error)
+        .partition("; ")[0]
+        .strip()
+    )
 
 
 def _replace(path: Path, new: Path) -> str | None:
-    """Put ``new`` in place of the SQLite database ``path``. Return the folder that now holds the old one, which may be damaged."""
+    """Put ``new`` in place of the SQLite database ``path``.
+
+    Return the folder that now holds the old one, which may be damaged.
+    """
     old = [file for suffix in ("", "-wal", "-shm") if (file := Path(f"{path}{suffix}")).exists()]
-    aside = tempfile.mkdtemp(prefix=time.strftime("replaced-%Y-%m-%d-"), dir=path.parent) if old else None
+    aside = (
+        tempfile.mkdtemp(prefix=time.strftime("replaced-%Y-%m-%d-"), dir=path.parent)
+        if old
+        else None
+    )
     for file in old:  # links, so that there is a whole database at each moment
         os.link(file, f"{aside}/{file.name}")
     for file in set(old) - {path}:  # SQLite would apply the old log to the new file
@@ -114,12 +156,16 @@ def _replace(path: Path, new: Path) -> str | None:
 @contextmanager
 def _no_server(settings: ServerSettings) -> Iterator[None]:
     if settings.database_url.startswith("sqlite") and sqlite_path(settings.database_url) is None:
-        raise SettingsError("database_url: a database in memory would not keep the backup; name a file")
+        raise SettingsError(
+            "database_url: a database in memory would not keep the backup; name a file"
+        )
     try:
         with lock_sqlite_file(settings.database_url):
             yield
     except DatabaseInUseError:
-        raise SettingsError("a server uses this database; stop it with `keepstep down`, then restore") from None
+        raise SettingsError(
+            "a server uses this database; stop it with `keepstep down`, then restore"
+        ) from None
 
 
 @contextmanager

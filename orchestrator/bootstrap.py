@@ -1,4 +1,7 @@
-"""Assembles a server: picks the adapters and starts its parts. Stopping the server does not affect jobs."""
+"""Assembles a server: picks the adapters and starts its parts.
+
+Stopping the server does not affect jobs.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,15 @@ from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler, ReconcilerStats
 from orchestrator.loop.warm_up_pass import WarmUpPass
 from orchestrator.maintenance import replace_old_cluster, require_schema, upgrade_database
-from orchestrator.ports import GroupBackend, LeaseStore, MonitorBackend, NodeBackend, StorageProofs, WallClock, WarmUpBackend
+from orchestrator.ports import (
+    GroupBackend,
+    LeaseStore,
+    MonitorBackend,
+    NodeBackend,
+    StorageProofs,
+    WallClock,
+    WarmUpBackend,
+)
 from orchestrator.principal import Principal
 from orchestrator.roles import ServerRole
 from orchestrator.saved_options import load_storage
@@ -81,7 +92,10 @@ STOP_S = 5.0  # for the current reconciler pass, which may be waiting for Ray
 
 @dataclass(frozen=True)
 class ControlPlane:
-    """The parts of a running server. Routes get only its ``use_cases``. ``reconciler``: None if it runs in another process."""
+    """The parts of a running server.
+
+    Routes get only its ``use_cases``. ``reconciler``: None if it runs in another process.
+    """
 
     service: JobService
     validator: SpecValidator
@@ -148,7 +162,11 @@ class ControlPlane:
         )
 
     def pass_age_s(self) -> float | None:
-        """Return the seconds since the leading server's last complete pass; None: there was none yet. Raises Unavailable."""
+        """Return the seconds since the leading server's last complete pass; None: there was none
+        yet.
+
+        Raises Unavailable.
+        """
         work = self.work()
         if work is None or not work.leads:
             return self._leader_clock.age(self.leases.lease().passed_at, self.clock.now())
@@ -164,7 +182,9 @@ class ControlPlane:
         return self.store.writable()
 
     def database_failures(self) -> int:
-        """Return how many transactions of this process failed because the database did not respond."""
+        """Return how many transactions of this process failed because the database did
+        not respond.
+        """
         return FAILURES["unavailable"]
 
 
@@ -193,8 +213,12 @@ def assemble_control_plane(
     uids: range = DEFAULT_UIDS,
     isolate_admins: bool = False,
 ) -> ControlPlane:
-    """Create a server's parts without starting them. ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
-    ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer. ``closed``: see SpecValidator."""
+    """Create a server's parts without starting them.
+
+    ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
+    ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer.
+    ``closed``: see SpecValidator.
+    """
     secrets = JobSecrets(store, FernetVault(keys))
     places = build_storage_layout(storage)
     bundles = BundleStore(places.bundles, lambda: require_marker(store, storage))
@@ -229,12 +253,18 @@ def assemble_control_plane(
         user_limits=user_limits,
         choose_user=unix_users.choose_user,
     )
-    observer = ClusterObserver(store, groups, nodes, secrets, rules or SchedulerConfig(), clock, folder_of)
+    observer = ClusterObserver(
+        store, groups, nodes, secrets, rules or SchedulerConfig(), clock, folder_of
+    )
     drills = DrillService(service, references, store, clock, groups, wake)
-    leadership = LeaderElector(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
+    leadership = LeaderElector(
+        leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole
+    )
     projects = ProjectService(store, wake, places, unix_users)
     measurements = MeasurementReader(store, costs, folder_of)
-    set_loop = ExperimentLoop(store, service, drills, measurements, costs, clock, lambda: leadership.fence, wake)
+    set_loop = ExperimentLoop(
+        store, service, drills, measurements, costs, clock, lambda: leadership.fence, wake
+    )
     reconciler = Reconciler(
         store,
         groups,
@@ -251,7 +281,9 @@ def assemble_control_plane(
         with_user=unix_users.with_user,
         cost_pass=CostPass(store.limits, costs),
         member_ended=set_loop.hurry,
-        warm_up_pass=WarmUpPass(warm_ups, warm_frameworks, places, secrets, unix_users.with_user) if warm_ups and warm_frameworks else None,
+        warm_up_pass=WarmUpPass(warm_ups, warm_frameworks, places, secrets, unix_users.with_user)
+        if warm_ups and warm_frameworks
+        else None,
     )
     return ControlPlane(
         service=service,
@@ -294,10 +326,11 @@ def run_control_plane(
 ) -> Iterator[ControlPlane]:
     """Run the parts of a server that belong to ``role`` until the context ends.
 
-    UP also upgrades the database, and starts an embedded cluster unless one runs or the settings name another. The embedded cluster keeps
-    running afterwards. ``nodes``, ``gpus_per_node``: its size, see ``embedded_cluster.start_cluster``. ``port_guards``: see
-    ``EmbeddedCluster``.
-    ``adopts_storage``: see ``adopt_storage``. ``say`` gets a sentence before each long wait. Raises SettingsError, Unavailable.
+    UP also upgrades the database, and starts an embedded cluster unless one runs or the settings
+    name another. The embedded cluster keeps running afterwards. ``nodes``, ``gpus_per_node``: its
+    size, see ``embedded_cluster.start_cluster``. ``port_guards``: see ``EmbeddedCluster``.
+    ``adopts_storage``: see ``adopt_storage``. ``say`` gets a sentence before each long wait. Raises
+    SettingsError, Unavailable.
     """
     if role is not ServerRole.UP:
         _require_shared(settings, role)
@@ -328,11 +361,25 @@ def run_control_plane(
         home: ClusterProvider = (
             ExistingCluster(settings.ray_address)
             if settings.ray_address
-            else EmbeddedCluster(settings.state_dir, nodes, gpus_per_node, settings.local_labels, port_guards, settings.cluster_host)
+            else EmbeddedCluster(
+                settings.state_dir,
+                nodes,
+                gpus_per_node,
+                settings.local_labels,
+                port_guards,
+                settings.cluster_host,
+            )
         )
         log_file = settings.state_dir / f"driver-{role}.log"
         cluster = stack.enter_context(
-            connect_cluster(home, f"ks-{store.installation()}", log_file, wake, required=role is not ServerRole.API, warm=settings.warm)
+            connect_cluster(
+                home,
+                f"ks-{store.installation()}",
+                log_file,
+                wake,
+                required=role is not ServerRole.API,
+                warm=settings.warm,
+            )
         )
         keys = partial(secrets_keys, settings)
         control = assemble_control_plane(
@@ -348,7 +395,9 @@ def run_control_plane(
             sole=sole,
             ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host),
             monitors=make_monitor_client(cluster, settings),
-            proofs=NodeProofs(settings.storage, cluster.prove_storage, settings.ray_address is None, wake.set),
+            proofs=NodeProofs(
+                settings.storage, cluster.prove_storage, settings.ray_address is None, wake.set
+            ),
             costs=CostService(store, clock, settings.prices, settings.currency),
             rules=settings.rules,
             uids=settings.uids,
@@ -365,7 +414,11 @@ def run_control_plane(
             return
         stack.enter_context(listen_for_wakeups(engine, wake))
         stack.enter_context(run_control_loops(control, settings.keep_days))
-        stack.enter_context(NotificationDispatcher(store.outbox, control.targets, clock, lambda: control.leadership.fence).sending())
+        stack.enter_context(
+            NotificationDispatcher(
+                store.outbox, control.targets, clock, lambda: control.leadership.fence
+            ).sending()
+        )
         yield control
 
 
@@ -398,24 +451,37 @@ def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterato
 
 
 def _require_shared(settings: ServerSettings, role: ServerRole) -> None:
-    """Raises SettingsError unless a database and a Ray cluster are configured that several processes can share."""
+    """Raises SettingsError unless a database and a Ray cluster are configured that several
+    processes can share.
+    """
     if settings.database_url.startswith("sqlite"):
         raise SettingsError(
-            f"database_url: `keepstep {role}` needs PostgreSQL, because SQLite supports only one server; "
+            f"database_url: `keepstep {role}` needs PostgreSQL, "
+            "because SQLite supports only one server; "
             "set KEEPSTEP_DATABASE_URL=postgresql://user@host/name, or run `keepstep up`"
         )
     if settings.ray_address is None:
         raise SettingsError(
-            f"ray_address: `keepstep {role}` needs an existing Ray cluster; set KEEPSTEP_RAY_ADDRESS=host:port, or run `keepstep up`"
+            f"ray_address: `keepstep {role}` needs an existing Ray cluster; "
+            "set KEEPSTEP_RAY_ADDRESS=host:port, or run `keepstep up`"
         )
 
 
 def _refuse_foreign(lease: LeaderLease, cluster: str) -> None:
-    """Raises SettingsError if this database's jobs run in another cluster. This server would consider them lost and restart them."""
+    """Raises SettingsError if this database's jobs run in another cluster.
+
+    This server would consider them lost and restart them.
+    """
     if is_foreign_lease(lease, cluster):
-        whose = "jobs of this database" if lease.holder is None else f"the server {lease.holder} uses this database, and its jobs"
+        whose = (
+            "jobs of this database"
+            if lease.holder is None
+            else f"the server {lease.holder} uses this database, and its jobs"
+        )
         raise SettingsError(
-            f"ray_address: {whose} run in the cluster {lease.cluster}; a server for {cluster} would start them a second time. "
-            "Set KEEPSTEP_RAY_ADDRESS to its previous value, or end the jobs first (`keepstep down` ends an embedded cluster). "
+            f"ray_address: {whose} run in the cluster {lease.cluster}; "
+            f"a server for {cluster} would start them a second time. "
+            "Set KEEPSTEP_RAY_ADDRESS to its previous value, "
+            "or end the jobs first (`keepstep down` ends an embedded cluster). "
             "If that cluster is gone for good, run `keepstep db release`"
         )

@@ -1,4 +1,7 @@
-"""Errors that callers of the orchestrator may handle. Imports nothing, so that the command line starts fast."""
+"""Errors that callers of the orchestrator may handle.
+
+Imports nothing, so that the command line starts fast.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,10 @@ class VersionConflictError(Exception):
 
 
 class Unavailable(Exception):
-    """Ray, the database or storage did not respond. The request may or may not have had an effect."""
+    """Ray, the database or storage did not respond.
+
+    The request may or may not have had an effect.
+    """
 
 
 class ClusterGone(Unavailable):
@@ -36,7 +42,10 @@ class ForbiddenError(Exception):
 
 
 class RefusedError(Exception):
-    """The state of a job, or of what it needs, forbids it; ``code`` is stable. ``field``: of the job spec, if that has to change."""
+    """The state of a job, or of what it needs, forbids it; ``code`` is stable.
+
+    ``field``: of the job spec, if that has to change.
+    """
 
     def __init__(self, code: str, message: str, field: str | None = None) -> None:
         super().__init__(message if field is None else f"{field}: {message}")
@@ -62,7 +71,10 @@ class LeaseLost(Exception):
 
 
 class Locked(Exception):
-    """Secrets cannot be decrypted. The text is the reason, to follow "its secrets cannot be decrypted:"."""
+    """Secrets cannot be decrypted.
+
+    The text is the reason, to follow "its secrets cannot be decrypted:".
+    """
 
 
 class KeyReusedError(Exception):

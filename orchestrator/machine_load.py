@@ -11,4 +11,6 @@ def describe_overload() -> str | None:
     """Return a clause that says how busy this machine is; None: it is not."""
     cores = len(os.sched_getaffinity(0))
     load = os.getloadavg()[0]
-    return f"this machine is busy (load {load:.0f} on {cores} cores)" if load >= BUSY * cores else None
+    return (
+        f"this machine is busy (load {load:.0f} on {cores} cores)" if load >= BUSY * cores else None
+    )

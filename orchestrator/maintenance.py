@@ -1,4 +1,7 @@
-"""Command line operations on the database and the embedded cluster. They work without a running server."""
+"""Command line operations on the database and the embedded cluster.
+
+They work without a running server.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,10 @@ log = logging.getLogger(__name__)
 
 
 def upgrade_database(settings: ServerSettings) -> str | None:
-    """Upgrade the schema. Return the new revision, or None if there was nothing to do. Raises SettingsError, Unavailable."""
+    """Upgrade the schema.
+
+    Return the new revision, or None if there was nothing to do. Raises SettingsError, Unavailable.
+    """
     from orchestrator.adapters.db import schema
 
     with open_database(settings.database_url) as engine:
@@ -44,7 +50,10 @@ def upgrade_database(settings: ServerSettings) -> str | None:
 
 
 def require_schema(settings: ServerSettings) -> None:
-    """Check the schema. Raises SettingsError with the remedy if it does not match this version, Unavailable."""
+    """Check the schema.
+
+    Raises SettingsError with the remedy if it does not match this version, Unavailable.
+    """
     from orchestrator.adapters.db import schema
 
     with open_database(settings.database_url) as engine:
@@ -53,7 +62,10 @@ def require_schema(settings: ServerSettings) -> None:
 
 
 def find_database_drift(settings: ServerSettings) -> list[str]:
-    """Return a sentence for each difference between the tables and what this version expects. Raises SettingsError, Unavailable."""
+    """Return a sentence for each difference between the tables and what this version expects.
+
+    Raises SettingsError, Unavailable.
+    """
     from orchestrator.adapters.db import schema
 
     with open_database(settings.database_url) as engine:
@@ -66,11 +78,16 @@ def redact_database_url(settings: ServerSettings) -> str:
     from sqlalchemy import make_url
 
     url = make_url(settings.database_url)
-    return url.difference_update_query(filter(SECRET_IN_QUERY.search, url.query)).render_as_string(hide_password=True)
+    return url.difference_update_query(filter(SECRET_IN_QUERY.search, url.query)).render_as_string(
+        hide_password=True
+    )
 
 
 def missing_revisions(settings: ServerSettings) -> tuple[list[str], float] | None:
-    """Return the missing schema revisions and the response time in seconds; None: no database yet. Raises SettingsError, Unavailable."""
+    """Return the missing schema revisions and the response time in seconds; None: no database yet.
+
+    Raises SettingsError, Unavailable.
+    """
     from orchestrator.adapters.db.schema import list_pending_revisions
 
     if not database_exists(settings):
@@ -81,7 +98,10 @@ def missing_revisions(settings: ServerSettings) -> tuple[list[str], float] | Non
 
 
 def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRecord]]:
-    """Return the projects and the users; none if the database is not up to date. Raises SettingsError, Unavailable."""
+    """Return the projects and the users; none if the database is not up to date.
+
+    Raises SettingsError, Unavailable.
+    """
     from orchestrator.adapters.db.repositories.accounts import SqlAccounts
     from orchestrator.adapters.db.repositories.projects import SqlProjects
 
@@ -93,7 +113,10 @@ def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRec
 
 
 def list_workers(settings: ServerSettings) -> list[NodeRecord]:
-    """Return the workers that the server lists, also lost ones. Empty if the database is not up to date. Raises like ``read_accounts``."""
+    """Return the workers that the server lists, also lost ones.
+
+    Empty if the database is not up to date. Raises like ``read_accounts``.
+    """
     from orchestrator.adapters.db.repositories.nodes import SqlNodes
     from orchestrator.core.nodes.observation import is_forgotten
 
@@ -101,11 +124,18 @@ def list_workers(settings: ServerSettings) -> list[NodeRecord]:
     if found is None or found[0]:
         return []
     with open_database(settings.database_url) as engine:
-        return [record for record in SqlNodes(engine).records().values() if record.seen.cpus > 0 and not is_forgotten(record, time.time())]
+        return [
+            record
+            for record in SqlNodes(engine).records().values()
+            if record.seen.cpus > 0 and not is_forgotten(record, time.time())
+        ]
 
 
 def try_secrets(settings: ServerSettings, keys: Sequence[str]) -> int:
-    """Check that ``keys`` decrypt all secrets. Return the number of jobs that have any. Raises Locked, SettingsError, Unavailable."""
+    """Check that ``keys`` decrypt all secrets.
+
+    Return the number of jobs that have any. Raises Locked, SettingsError, Unavailable.
+    """
     from sqlalchemy import inspect, select
 
     from orchestrator.adapters.db.engine import read_transaction
@@ -128,7 +158,10 @@ def try_secrets(settings: ServerSettings, keys: Sequence[str]) -> int:
 
 
 def measure_clock_offset(settings: ServerSettings) -> float | None:
-    """Return by how many seconds the database's clock is ahead of this machine's; None for SQLite. Raises SettingsError, Unavailable."""
+    """Return by how many seconds the database's clock is ahead of this machine's; None for SQLite.
+
+    Raises SettingsError, Unavailable.
+    """
     from sqlalchemy import text
 
     from orchestrator.adapters.db.engine import read_transaction
@@ -136,11 +169,21 @@ def measure_clock_offset(settings: ServerSettings) -> float | None:
     if settings.database_url.startswith("sqlite"):
         return None
     with open_database(settings.database_url) as engine, read_transaction(engine) as connection:
-        return float(connection.execute(text("SELECT EXTRACT(EPOCH FROM clock_timestamp())")).scalar_one()) - time.time()
+        return (
+            float(
+                connection.execute(
+                    text("SELECT EXTRACT(EPOCH FROM clock_timestamp())")
+                ).scalar_one()
+            )
+            - time.time()
+        )
 
 
 def release_lease(settings: ServerSettings) -> LeaderLease:
-    """Release the lease of a server and cluster that are gone for good. Return the old lease. Raises SettingsError, Unavailable."""
+    """Release the lease of a server and cluster that are gone for good.
+
+    Return the old lease. Raises SettingsError, Unavailable.
+    """
     from orchestrator.adapters.db.repositories.leases import SqlLeases
 
     upgrade_database(settings)
@@ -152,22 +195,36 @@ def release_lease(settings: ServerSettings) -> LeaderLease:
 
 
 def require_own_cluster(settings: ServerSettings) -> None:
-    """Raise SettingsError if the embedded cluster may run on another machine. From here it looks lost, and we would delete its record."""
+    """Raise SettingsError if the embedded cluster may run on another machine.
+
+    From here it looks lost, and we would delete its record.
+    """
     from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
     from workers.system.ray_tls import list_local_hosts
 
     cluster = cluster_record.load_cluster(settings.state_dir)
-    if cluster and cluster.host and cluster.host not in list_local_hosts() and embedded_cluster.find_cluster(settings.state_dir) is None:
+    if (
+        cluster
+        and cluster.host
+        and cluster.host not in list_local_hosts()
+        and embedded_cluster.find_cluster(settings.state_dir) is None
+    ):
         raise SettingsError(
-            f"the cluster of {settings.state_dir} was started at {cluster.host}; run this command on that machine. "
-            "If it is gone or has a new address, add --force"
+            f"the cluster of {settings.state_dir} was started at {cluster.host}; "
+            "run this command on that machine. If it is gone or has a new address, add --force"
         )
 
 
-def end_cluster(settings: ServerSettings, save: bool = True, say: Callable[[str], None] = log.info) -> tuple[bool, list[Job]]:
-    """End the embedded cluster. Return whether there was one, and the jobs that still ran in it. The server must be stopped.
+def end_cluster(
+    settings: ServerSettings, save: bool = True, say: Callable[[str], None] = log.info
+) -> tuple[bool, list[Job]]:
+    """End the embedded cluster.
 
-    ``save``: let jobs save their newest state first. ``say`` gets a sentence before that wait begins."""
+    Return whether there was one, and the jobs that still ran in it. The server must be stopped.
+
+    ``save``: let jobs save their newest state first. ``say`` gets a sentence before that wait
+    begins.
+    """
     from orchestrator.adapters.db.repositories.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
     from orchestrator.adapters.ray.cluster import embedded_cluster
@@ -186,9 +243,19 @@ def end_cluster(settings: ServerSettings, save: bool = True, say: Callable[[str]
             if known.cluster == embedded_name(settings):  # else the jobs run in another cluster
                 lease = leases.take(known, "keepstep down", known.cluster)
             if alive and lease is not None:
-                jobs = _take_down(settings.model_copy(update={"ray_address": None}), SqlStore(engine), lease.fence, save, say)
+                jobs = _take_down(
+                    settings.model_copy(update={"ray_address": None}),
+                    SqlStore(engine),
+                    lease.fence,
+                    save,
+                    say,
+                )
         except Exception as error:  # the cluster must end in any case
-            log.warning("cannot mark running jobs as taken down, so their end counts as a failure: %s: %s", type(error).__name__, error)
+            log.warning(
+                "cannot mark running jobs as taken down, so their end counts as a failure: %s: %s",
+                type(error).__name__,
+                error,
+            )
         if save:
             embedded_cluster.stop_and_park(settings.state_dir, _find_unsaved_jobs(engine), say)
         else:
@@ -202,7 +269,9 @@ def end_cluster(settings: ServerSettings, save: bool = True, say: Callable[[str]
 
 
 def _find_unsaved_jobs(engine: Engine) -> set[str] | None:
-    """Return the ids of the jobs whose snapshots may be newer than their checkpoints; None if the database does not say."""
+    """Return the ids of the jobs whose snapshots may be newer than their checkpoints; None if the
+    database does not say.
+    """
     from orchestrator.adapters.db.store import SqlStore
 
     try:
@@ -212,7 +281,10 @@ def _find_unsaved_jobs(engine: Engine) -> set[str] | None:
 
 
 def _outwait_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
-    """Wait until ranks on joined machines have ended with their coordinators. The next cluster may know nothing of those machines."""
+    """Wait until ranks on joined machines have ended with their coordinators.
+
+    The next cluster may know nothing of those machines.
+    """
     jobs, attempts = store.open_jobs()
     if not all(has_no_ranks_left(attempts[job.id]) for job in jobs if job.id in attempts):
         say(f"waiting {RANKS_END_S:g} s, until the ranks on other machines have ended ...")
@@ -220,14 +292,18 @@ def _outwait_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
 
 
 def replace_old_cluster(settings: ServerSettings, say: Callable[[str], None]) -> None:
-    """End an embedded cluster that has another version or address than this server needs. Raises SettingsError, Unavailable."""
+    """End an embedded cluster that has another version or address than this server needs.
+
+    Raises SettingsError, Unavailable.
+    """
     from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
     from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
 
     joined_at = saved_options.load_host(settings.state_dir)
     if joined_at not in ("", settings.cluster_host):
         raise SettingsError(
-            f"host: other machines join this cluster at {joined_at}, and {settings.host} may cut them off; "
+            f"host: other machines join this cluster at {joined_at}, "
+            f"and {settings.host} may cut them off; "
             f"use `--host {joined_at}`, or first run `keepstep down`"
         )
     address = resolve_host(settings.cluster_host) if settings.cluster_host else ""
@@ -235,34 +311,58 @@ def replace_old_cluster(settings: ServerSettings, say: Callable[[str], None]) ->
     if cluster is None:
         return
     if cluster.version != cluster_record.own_version():
-        save_and_end_cluster(settings, "runs another version of KeepStep", say, "`keepstep down` of the old version")
+        save_and_end_cluster(
+            settings, "runs another version of KeepStep", say, "`keepstep down` of the old version"
+        )
     elif cluster.host != address:
         save_and_end_cluster(settings, f"must restart to listen at {settings.host}", say)
 
 
-def save_and_end_cluster(settings: ServerSettings, why: str, say: Callable[[str], None], other_way: str = "`keepstep down`") -> None:
-    """End the running embedded cluster, but only if all its jobs have saved their state. Raises SettingsError, Unavailable."""
+def save_and_end_cluster(
+    settings: ServerSettings,
+    why: str,
+    say: Callable[[str], None],
+    other_way: str = "`keepstep down`",
+) -> None:
+    """End the running embedded cluster, but only if all its jobs have saved their state.
+
+    Raises SettingsError, Unavailable.
+    """
     log.warning("the built-in cluster %s; its jobs save their state and continue in a new one", why)
     with open_database(settings.database_url) as engine:
         problem = _save_all(settings, engine, say)[1]
         if problem is not None:
-            remedy = f"try again, use {other_way}, or accept lost steps with `keepstep down --force`"
-            raise SettingsError(f"the built-in cluster {why}, and its jobs are not saved: {problem}; {remedy}")
+            remedy = (
+                f"try again, use {other_way}, or accept lost steps with `keepstep down --force`"
+            )
+            raise SettingsError(
+                f"the built-in cluster {why}, and its jobs are not saved: {problem}; {remedy}"
+            )
     end_cluster(settings, say=say)
 
 
 def save_jobs(settings: ServerSettings, say: Callable[[str], None]) -> list[Job]:
-    """Save and stop the jobs in an existing Ray cluster, and return them. Raises SettingsError, Unavailable."""
+    """Save and stop the jobs in an existing Ray cluster, and return them.
+
+    Raises SettingsError, Unavailable.
+    """
     upgrade_database(settings)
     with open_database(settings.database_url) as engine:
         jobs, problem = _save_all(settings, engine, say)
     if problem is not None:
-        raise SettingsError(f"not all jobs are saved: {problem}; run this again before you restart the cluster")
+        raise SettingsError(
+            f"not all jobs are saved: {problem}; run this again before you restart the cluster"
+        )
     return jobs
 
 
-def _save_all(settings: ServerSettings, engine: Engine, say: Callable[[str], None]) -> tuple[list[Job], str | None]:
-    """Take down all jobs, and return them. If one is not saved, mark none, and return why. Raises SettingsError if a server leads."""
+def _save_all(
+    settings: ServerSettings, engine: Engine, say: Callable[[str], None]
+) -> tuple[list[Job], str | None]:
+    """Take down all jobs, and return them.
+
+    If one is not saved, mark none, and return why. Raises SettingsError if a server leads.
+    """
     from orchestrator.adapters.db.repositories.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
 
@@ -270,27 +370,47 @@ def _save_all(settings: ServerSettings, engine: Engine, say: Callable[[str], Non
     store = SqlStore(engine)
     known = leases.lease()
     if is_foreign_lease(known, cluster_name(settings)):
-        raise SettingsError(f"ray_address: the jobs of this database run in {known.cluster}; set KEEPSTEP_RAY_ADDRESS as for the server")
+        raise SettingsError(
+            f"ray_address: the jobs of this database run in {known.cluster}; "
+            "set KEEPSTEP_RAY_ADDRESS as for the server"
+        )
     time.sleep(LEASE_S * (known.holder is not None))  # a living holder renews it meanwhile
     lease = leases.take(known, "keepstep down", cluster_name(settings))
     if lease is None:
-        raise SettingsError(f"the server {known.holder} would start the jobs again; stop all servers and reconcilers first")
+        raise SettingsError(
+            f"the server {known.holder} would start the jobs again; "
+            "stop all servers and reconcilers first"
+        )
     try:
         problem = _stop_jobs(settings, store, lease.fence, True, say)
-        return [] if problem else cluster_shutdown.mark_taken_down(store, lease.fence, SteadyClock()), problem
+        return [] if problem else cluster_shutdown.mark_taken_down(
+            store, lease.fence, SteadyClock()
+        ), problem
     finally:
         leases.release(lease.fence)
 
 
-def _take_down(settings: ServerSettings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> list[Job]:
-    """Stop running jobs and mark them as taken down, so that the next server does not blame their nodes. Return these jobs."""
+def _take_down(
+    settings: ServerSettings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]
+) -> list[Job]:
+    """Stop running jobs and mark them as taken down, so that the next server does not blame their
+    nodes.
+
+    Return these jobs.
+    """
     problem = _stop_jobs(settings, store, fence, save, say)
     if problem is not None:
-        log.warning("%s; after the next `keepstep up`, unfinished jobs continue from their newest checkpoints", problem)
+        log.warning(
+            "%s; after the next `keepstep up`, unfinished jobs continue from their newest "
+            "checkpoints",
+            problem,
+        )
     return cluster_shutdown.mark_taken_down(store, fence, SteadyClock())
 
 
-def _stop_jobs(settings: ServerSettings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> str | None:
+def _stop_jobs(
+    settings: ServerSettings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]
+) -> str | None:
     """Connect to the cluster for ``cluster_shutdown.stop_jobs``. Return why that was incomplete."""
     from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
     from orchestrator.adapters.ray.connection import RayCluster
@@ -300,13 +420,31 @@ def _stop_jobs(settings: ServerSettings, store: SqlStore, fence: int, save: bool
     if not running:  # connecting to the cluster takes seconds
         return None
     if save:
-        say(f"saving {running} running job{'s' * (running > 1)} ... To skip that, press Ctrl-C and run `keepstep down --force`")
-    home = ExistingCluster(settings.ray_address) if settings.ray_address else EmbeddedCluster(settings.state_dir)
-    cluster = RayCluster(home, f"ks-{store.installation()}", settings.state_dir / "driver-down.log", threading.Event())
+        say(
+            f"saving {running} running job{'s' * (running > 1)} ... "
+            "To skip that, press Ctrl-C and run `keepstep down --force`"
+        )
+    home = (
+        ExistingCluster(settings.ray_address)
+        if settings.ray_address
+        else EmbeddedCluster(settings.state_dir)
+    )
+    cluster = RayCluster(
+        home,
+        f"ks-{store.installation()}",
+        settings.state_dir / "driver-down.log",
+        threading.Event(),
+    )
     try:
         cluster.open()
         complete = cluster_shutdown.stop_jobs(
-            store, cluster, fence, SteadyClock(), build_storage_layout(store.storage() or settings.storage), save, time.sleep
+            store,
+            cluster,
+            fence,
+            SteadyClock(),
+            build_storage_layout(store.storage() or settings.storage),
+            save,
+            time.sleep,
         )
         return None if complete else "some jobs did not respond or stop in time"
     except Unavailable as error:
@@ -325,7 +463,10 @@ def database_exists(settings: ServerSettings) -> bool:
 
 @contextmanager
 def open_database(url: str | URL) -> Iterator[Engine]:
-    """Open a database. Raises SettingsError if the URL is invalid, or if the schema turns out to be wrong."""
+    """Open a database.
+
+    Raises SettingsError if the URL is invalid, or if the schema turns out to be wrong.
+    """
     from orchestrator.adapters.db.engine import open_engine
     from orchestrator.adapters.db.schema import SchemaMismatchError
 

@@ -1,4 +1,7 @@
-"""Interfaces to the outside world. ``adapters`` implements them; the simulation has its own Groups and Nodes."""
+"""Interfaces to the outside world.
+
+``adapters`` implements them; the simulation has its own Groups and Nodes.
+"""
 
 from __future__ import annotations
 
@@ -31,20 +34,32 @@ class WallClock(Protocol):
 
 
 class GroupBackend(Protocol):
-    """Groups of Ray actors, identified by (job id, attempt). Every call is idempotent. Raises Unavailable if Ray does not respond,
-    LeaseLost if a coordinator already follows a server with a higher ``fence``."""
+    """Groups of Ray actors, identified by (job id, attempt).
 
-    def observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
-        """Return the state of these groups. Their coordinators then follow the server with ``fence``; None: only read."""
+    Every call is idempotent. Raises Unavailable if Ray does not respond,
+    LeaseLost if a coordinator already follows a server with a higher ``fence``.
+    """
+
+    def observe(
+        self, keys: Sequence[tuple[str, int]], fence: int | None
+    ) -> dict[tuple[str, int], GroupView]:
+        """Return the state of these groups.
+
+        Their coordinators then follow the server with ``fence``; None: only read.
+        """
         ...
 
     def existing(self) -> set[tuple[str, int]]:
-        """Return all groups of this installation that have actors or a placement group in Ray, or (found with a delay) orphans on a
-        node."""
+        """Return all groups of this installation that have actors or a placement group in Ray, or
+        (found with a delay) orphans on a node.
+        """
         ...
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        """Create the placement groups and the coordinator unless they exist. Returns before they are ready."""
+        """Create the placement groups and the coordinator unless they exist.
+
+        Returns before they are ready.
+        """
         ...
 
     def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
@@ -52,22 +67,42 @@ class GroupBackend(Protocol):
         ...
 
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
-        """Reserve the new nodes of a running group, and pass ``grant`` to its coordinator, if it has one."""
+        """Reserve the new nodes of a running group, and pass ``grant`` to its coordinator, if it
+        has one.
+        """
         ...
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
-        """Ask the coordinator, if there is one, to send SIGTERM to its ranks, and SIGKILL after ``grace_s``. ``save``: afterwards, write
-        the newest training state to storage. ``will_resume``: also save what verifies that resume."""
+    def end(
+        self,
+        job_id: str,
+        attempt: int,
+        grace_s: float,
+        save: bool,
+        fence: int,
+        will_resume: bool = False,
+    ) -> None:
+        """Ask the coordinator, if there is one, to send SIGTERM to its ranks, and SIGKILL after
+        ``grace_s``.
+
+        ``save``: afterwards, write
+        the newest training state to storage. ``will_resume``: also save what verifies that resume.
+        """
         ...
 
     def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
-        """Remove the group's actors, placement group and shared memory. Return False if something is left; then call it again.
+        """Remove the group's actors, placement group and shared memory.
 
-        ``keep_snapshots``: its shared memory stays for the next attempt."""
+        Return False if something is left; then call it again.
+
+        ``keep_snapshots``: its shared memory stays for the next attempt.
+        """
         ...
 
     def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
-        """Start a profile. Its outcome appears in storage. Raises ValueError if it is not possible now."""
+        """Start a profile.
+
+        Its outcome appears in storage. Raises ValueError if it is not possible now.
+        """
         ...
 
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
@@ -75,21 +110,34 @@ class GroupBackend(Protocol):
         ...
 
     def open_exec(self, job_id: str, attempt: int, order: ExecOrder) -> tuple[int, str]:
-        """Prepare a command. Return the index of its node, and its text with secrets masked. Raises ValueError if it is not possible."""
+        """Prepare a command.
+
+        Return the index of its node, and its text with secrets masked. Raises ValueError if it is
+        not possible.
+        """
         ...
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
-        """Call ``read_exec``, ``write_exec`` or ``end_exec`` of a node's agent. Raises ValueError if the command is gone."""
+        """Call ``read_exec``, ``write_exec`` or ``end_exec`` of a node's agent.
+
+        Raises ValueError if the command is gone.
+        """
         ...
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
-        """Inject a real fault. Return a sentence that says what was done. Raises ValueError if it is not possible now."""
+        """Inject a real fault.
+
+        Return a sentence that says what was done. Raises ValueError if it is not possible now.
+        """
         ...
 
 
 @dataclass(frozen=True)
 class ArchiveStream:
-    """A download of ``size`` bytes. ``chunks`` raises OSError if storage fails, or if a checkpoint turns out to be damaged."""
+    """A download of ``size`` bytes.
+
+    ``chunks`` raises OSError if storage fails, or if a checkpoint turns out to be damaged.
+    """
 
     size: int
     chunks: Generator[bytes]
@@ -102,39 +150,66 @@ class NodeBackend(Protocol):
         ...
 
     def ask_for(self, demand: ClusterDemand) -> None:
-        """Tell the cluster's autoscaler, if it has one, what the jobs need. This replaces the last request. Raises Unavailable."""
+        """Tell the cluster's autoscaler, if it has one, what the jobs need.
+
+        This replaces the last request. Raises Unavailable.
+        """
         ...
 
 
 class MonitorBackend(Protocol):
-    """One monitor per node, by node name. Only the leading server uses them. Every call raises Unavailable if Ray does not respond."""
+    """One monitor per node, by node name.
+
+    Only the leading server uses them. Every call raises Unavailable if Ray does not respond.
+    """
 
     def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
         """Return the newest report of each living node that has one. Waits for no node.
 
-        Call it about once a second: monitors run only while the calls go on. ``memories``: the stored ``HealthReport.memory`` by node."""
+        Call it about once a second: monitors run only while the calls go on. ``memories``: the
+        stored ``HealthReport.memory`` by node.
+        """
         ...
 
     def clear(self, node: str, condition_type: str | None) -> HealthReport:
-        """End the node's conditions of one type, or all, and return the new report. A fault that persists raises its condition again.
-        Raises Unavailable if the monitor does not respond."""
+        """End the node's conditions of one type, or all, and return the new report.
+
+        A fault that persists raises its condition again.
+        Raises Unavailable if the monitor does not respond.
+        """
         ...
 
     def check(self, node: str, level: CheckLevel) -> tuple[CheckResult, ...]:
-        """Run the active checks on a node and wait for them, which can take minutes. Without a monitor, the result is UNKNOWN."""
+        """Run the active checks on a node and wait for them, which can take minutes.
+
+        Without a monitor, the result is UNKNOWN.
+        """
         ...
 
-    def check_network(self, nodes: Sequence[str], partners: Sequence[str]) -> dict[str, CheckResult]:
-        """Run an all-reduce in random pairs, wait for it, and return a result for each of ``nodes``. A node fails only if it also fails
-        with a partner that works. ``partners``: other nodes that may help."""
+    def check_network(
+        self, nodes: Sequence[str], partners: Sequence[str]
+    ) -> dict[str, CheckResult]:
+        """Run an all-reduce in random pairs, wait for it, and return a result for each of
+        ``nodes``.
+
+        A node fails only if it also fails
+        with a partner that works. ``partners``: other nodes that may help.
+        """
         ...
 
 
 class WarmUpBackend(Protocol):
-    """Gets free nodes ready for jobs, one warm-up per node at a time. Every call raises Unavailable if Ray does not respond."""
+    """Gets free nodes ready for jobs, one warm-up per node at a time.
+
+    Every call raises Unavailable if Ray does not respond.
+    """
 
     def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
-        """Build the runtime and import the libraries on the only node of ``spec``, which can take minutes. Return why that failed."""
+        """Build the runtime and import the libraries on the only node of ``spec``, which can take
+        minutes.
+
+        Return why that failed.
+        """
         ...
 
     def end_warm_up(self, node_id: str) -> None:
@@ -143,13 +218,21 @@ class WarmUpBackend(Protocol):
 
 
 class StorageProofs(Protocol):
-    def proofs(self, nodes: Sequence[Node], occasions: Mapping[str, Hashable]) -> dict[str, StorageProof]:
-        """Return the newest proof of each node that needs one, by id. Starts another if the node's occasion changes. Waits for none."""
+    def proofs(
+        self, nodes: Sequence[Node], occasions: Mapping[str, Hashable]
+    ) -> dict[str, StorageProof]:
+        """Return the newest proof of each node that needs one, by id.
+
+        Starts another if the node's occasion changes. Waits for none.
+        """
         ...
 
 
 class NodeStore(Protocol):
-    """Nodes in SQL, by name. Every method is one transaction. Raises Unavailable if the database does not respond."""
+    """Nodes in SQL, by name.
+
+    Every method is one transaction. Raises Unavailable if the database does not respond.
+    """
 
     def records(self) -> dict[str, NodeRecord]: ...
 
@@ -160,7 +243,9 @@ class NodeStore(Protocol):
         ...
 
     def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
-        """Return incidents that blame a node, with their ids: those after the id ``after`` and the Unix time ``since``, oldest first."""
+        """Return incidents that blame a node, with their ids: those after the id ``after`` and the
+        Unix time ``since``, oldest first.
+        """
         ...
 
     def jobs(self) -> dict[str, list[str]]:
@@ -180,7 +265,11 @@ class NodeStore(Protocol):
         ...
 
     def save_usage(self, usage: Mapping[str, Usage], fence: int, at: float) -> None:
-        """Replace the newest samples of these nodes, and add their GPUs to the history at this Unix time. Raises LeaseLost."""
+        """Replace the newest samples of these nodes, and add their GPUs to the history at this Unix
+        time.
+
+        Raises LeaseLost.
+        """
         ...
 
     def add_capacity(self, hours: CapacityByHour, fence: int) -> None:
@@ -188,7 +277,10 @@ class NodeStore(Protocol):
         ...
 
     def save(self, plan: NodePlan, fence: int | None) -> None:
-        """Save all of a plan or nothing. ``fence``: None for a person's request. Raises Conflict if a record has changed, LeaseLost."""
+        """Save all of a plan or nothing.
+
+        ``fence``: None for a person's request. Raises Conflict if a record has changed, LeaseLost.
+        """
         ...
 
 
@@ -209,8 +301,11 @@ class ExperimentStore(Protocol):
 
 
 class JobStore(Protocol):
-    """What the control loop needs of the database. Every method is one transaction. Raises Unavailable if the database does not respond,
-    Unreadable if a requested record is damaged. Lists skip such records."""
+    """What the control loop needs of the database.
+
+    Every method is one transaction. Raises Unavailable if the database does not respond,
+    Unreadable if a requested record is damaged. Lists skip such records.
+    """
 
     @property
     def nodes(self) -> NodeStore: ...
@@ -222,15 +317,23 @@ class JobStore(Protocol):
     def sets(self) -> ExperimentStore: ...
 
     def save_step(self, step: JobUpdate, fence: int) -> Job:
-        """Save one decision with all its records, and return the job with its new version. Raises Conflict, LeaseLost."""
+        """Save one decision with all its records, and return the job with its new version.
+
+        Raises Conflict, LeaseLost.
+        """
         ...
 
     def save_explanations(self, jobs: Sequence[Job], fence: int) -> None:
-        """Save why each job waits. Jobs that have changed since they were read are skipped. Raises LeaseLost."""
+        """Save why each job waits.
+
+        Jobs that have changed since they were read are skipped. Raises LeaseLost.
+        """
         ...
 
     def open_jobs(self) -> tuple[list[Job], dict[str, Attempt]]:
-        """Return jobs that are not final or whose newest attempt has not ENDED, and their newest attempts by job id."""
+        """Return jobs that are not final or whose newest attempt has not ENDED, and their newest
+        attempts by job id.
+        """
         ...
 
     def job(self, ref: str) -> Job | None:
@@ -246,7 +349,9 @@ class JobStore(Protocol):
         ...
 
     def relist(self, job_id: str, new: Sequence[CheckpointRecord], gone: Collection[str]) -> None:
-        """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are in ``gone``."""
+        """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are
+        in ``gone``.
+        """
         ...
 
 
@@ -256,7 +361,10 @@ class LeaseStore(Protocol):
     def lease(self) -> LeaderLease: ...
 
     def take(self, known: LeaderLease, holder: str, cluster: str) -> LeaderLease | None:
-        """Take the lease with the next fence. Return None if it has changed since it was read as ``known``."""
+        """Take the lease with the next fence.
+
+        Return None if it has changed since it was read as ``known``.
+        """
         ...
 
     def renew(self, lease: LeaderLease, passed_at: float | None) -> LeaderLease | None:
@@ -264,6 +372,9 @@ class LeaseStore(Protocol):
         ...
 
     def release(self, fence: int, *, cluster_gone: bool = False) -> None:
-        """Release the lease unless another server took it. It still names the cluster while attempts run there, except if
-        ``cluster_gone``."""
+        """Release the lease unless another server took it.
+
+        It still names the cluster while attempts run there, except if
+        ``cluster_gone``.
+        """
         ...

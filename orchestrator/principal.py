@@ -6,7 +6,13 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Self
 
-from orchestrator.core.access.permissions import FIRST_ADMIN, Permission, TokenRecord, UserRole, permitted_projects
+from orchestrator.core.access.permissions import (
+    FIRST_ADMIN,
+    Permission,
+    TokenRecord,
+    UserRole,
+    permitted_projects,
+)
 from orchestrator.core.nodes.records import KEEPSTEP
 from orchestrator.errors import ForbiddenError
 
@@ -15,8 +21,10 @@ from orchestrator.errors import ForbiddenError
 class Principal:
     """A verified user in one request. Equal principals may see the same.
 
-    ``actor``: the name in histories. ``permission``: what the request needs for each job that it touches. ``token``: None for the server's
-    own. ``facts``: fields for the request's entry in the audit log, which use cases fill in."""
+    ``actor``: the name in histories. ``permission``: what the request needs for each job that it
+    touches. ``token``: None for the server's own. ``facts``: fields for the request's entry in the
+    audit log, which use cases fill in.
+    """
 
     user: str
     actor: str = field(compare=False)
@@ -27,13 +35,22 @@ class Principal:
     facts: dict[str, str] | None = field(default=None, compare=False)
 
     def named(self, actor: str | None) -> Principal:
-        """Take the name that a request gives. Only the first admin may, because several people may share that token."""
+        """Take the name that a request gives.
+
+        Only the first admin may, because several people may share that token.
+        """
         return replace(self, actor=actor) if actor and self.user == FIRST_ADMIN else self
 
     @property
     def who(self) -> str:
         """The subject of a sentence in a job's history."""
-        return "KeepStep" if self.user == KEEPSTEP else "a user" if self.token is None else f"user {self.user}"
+        return (
+            "KeepStep"
+            if self.user == KEEPSTEP
+            else "a user"
+            if self.token is None
+            else f"user {self.user}"
+        )
 
     @property
     def token_id(self) -> str | None:
@@ -53,12 +70,20 @@ class Principal:
         return projects is None or (bool(projects) if project is None else project in projects)
 
     def require(self, project: str | None = None) -> None:
-        """Raises Forbidden unless the user has the request's permission in a project, or (None) in any."""
+        """Raises Forbidden unless the user has the request's permission in a project, or (None) in
+        any.
+        """
         if not self.may(self.permission, project):
             if project and self.may(self.permission):
-                raise ForbiddenError(f"user {self.user} is not in project {project}; an admin can change that with `keepstep user set`")
+                raise ForbiddenError(
+                    f"user {self.user} is not in project {project}; "
+                    "an admin can change that with `keepstep user set`"
+                )
             where = f" in project {project}" if project else ""
-            raise ForbiddenError(f"user {self.user} has the role {self.role}, and may not {self.permission}{where}; ask an admin")
+            raise ForbiddenError(
+                f"user {self.user} has the role {self.role}, and may not "
+                f"{self.permission}{where}; ask an admin"
+            )
 
     def audit(self, **facts: str) -> None:
         if self.facts is not None:
@@ -73,7 +98,10 @@ def first_admin(actor: str) -> Principal:
 
 
 class ScopedService:
-    """Use cases that act for a principal. Copies share their parts, so keep what changes inside a part, not in an attribute."""
+    """Use cases that act for a principal.
+
+    Copies share their parts, so keep what changes inside a part, not in an attribute.
+    """
 
     principal = SERVER
 

@@ -1,4 +1,6 @@
-"""What ``keepstep up`` keeps in the state folder, so that later commands need no options and joined machines find their cluster again."""
+"""What ``keepstep up`` keeps in the state folder, so that later commands need no options and joined
+machines find their cluster again.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,10 @@ STORAGE_FILE = "storage.url"
 
 @dataclass(frozen=True)
 class ClusterNetwork:
-    """How machines reach the built-in cluster. ``token``, ``port``: Ray's. ``host``: as the user gave it; empty after ``keepstep down``."""
+    """How machines reach the built-in cluster.
+
+    ``token``, ``port``: Ray's. ``host``: as the user gave it; empty after ``keepstep down``.
+    """
 
     token: str
     port: int
@@ -31,7 +36,10 @@ def load_network(state_dir: Path) -> ClusterNetwork | None:
     try:
         return ClusterNetwork(**json.loads(text))
     except (ValueError, TypeError) as error:
-        raise SettingsError(f"{path} cannot be read ({error}); restore it, or delete it and let all machines join again") from error
+        raise SettingsError(
+            f"{path} cannot be read ({error}); "
+            "restore it, or delete it and let all machines join again"
+        ) from error
 
 
 def save_network(state_dir: Path, network: ClusterNetwork) -> None:
@@ -39,7 +47,10 @@ def save_network(state_dir: Path, network: ClusterNetwork) -> None:
 
 
 def load_host(state_dir: Path) -> str:
-    """Return where the cluster is open to other machines, also if it was lost since. Empty: nowhere."""
+    """Return where the cluster is open to other machines, also if it was lost since.
+
+    Empty: nowhere.
+    """
     network = load_network(state_dir)
     return network.host if network else ""
 

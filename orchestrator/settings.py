@@ -1,6 +1,8 @@
-"""Server settings. KEEPSTEP_* variables override ``config.toml`` in the state folder, which overrides the defaults.
+"""Server settings.
 
-The access token and the key for secrets are created when they are first needed. Only their owner can read the files.
+KEEPSTEP_* variables override ``config.toml`` in the state folder, which overrides the defaults. The
+access token and the key for secrets are created when they are first needed. Only their owner can
+read the files.
 """
 
 from __future__ import annotations
@@ -16,7 +18,12 @@ from typing import Annotated, Any
 
 from cryptography.fernet import Fernet
 from pydantic import Field, FilePath, SecretStr, ValidationError, field_validator, model_validator
-from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
+from pydantic_settings import (
+    BaseSettings,
+    PydanticBaseSettingsSource,
+    SettingsConfigDict,
+    TomlConfigSettingsSource,
+)
 
 from keepstep.client.discovery import TOKEN_FILE, read_stored_token, state_folder
 from keepstep.client.errors import SettingsError
@@ -41,25 +48,54 @@ LocalNode = Annotated[str, Field(pattern=r"^local-[1-9][0-9]?$")]
 class ServerSettings(BaseSettings):
     """Created by ``load_server_settings``."""
 
-    model_config = SettingsConfigDict(env_prefix="KEEPSTEP_", extra="forbid", frozen=True, env_ignore_empty=True)
+    model_config = SettingsConfigDict(
+        env_prefix="KEEPSTEP_", extra="forbid", frozen=True, env_ignore_empty=True
+    )
 
-    state_dir: Path = Field(description="folder for the database, the token and the embedded cluster's records")
-    host: str = Field("127.0.0.1", min_length=1, max_length=255, description="address that the server listens on")
+    state_dir: Path = Field(
+        description="folder for the database, the token and the embedded cluster's records"
+    )
+    host: str = Field(
+        "127.0.0.1", min_length=1, max_length=255, description="address that the server listens on"
+    )
     port: int = Field(8765, ge=0, le=65535, description="TCP port; 0 picks a free one")
     database_url: str = Field("", description="SQLAlchemy URL; default: SQLite in the state folder")
-    ray_address: str | None = Field(None, description="host:port of an existing Ray cluster; default: start an embedded one")
-    local_labels: dict[LocalNode, dict[LabelName, LabelValue]] | None = Field(
-        None, description="labels of the embedded cluster's nodes by name, such as local-1; default: as last time, or none"
+    ray_address: str | None = Field(
+        None, description="host:port of an existing Ray cluster; default: start an embedded one"
     )
-    storage: str = Field("", description="fsspec URL or folder for bundles, logs and checkpoints; default: storage/ in the state folder")
-    keep_days: float | None = Field(None, ge=0, le=36500, description="days after which ended jobs are deleted; default: never")
-    prices: list[Price] = Field([], max_length=1000, description="prices of GPU and CPU hours; default: costs are shown in hours")
+    local_labels: dict[LocalNode, dict[LabelName, LabelValue]] | None = Field(
+        None,
+        description=(
+            "labels of the embedded cluster's nodes by name, such as local-1; "
+            "default: as last time, or none"
+        ),
+    )
+    storage: str = Field(
+        "",
+        description=(
+            "fsspec URL or folder for bundles, logs and checkpoints; "
+            "default: storage/ in the state folder"
+        ),
+    )
+    keep_days: float | None = Field(
+        None, ge=0, le=36500, description="days after which ended jobs are deleted; default: never"
+    )
+    prices: list[Price] = Field(
+        [],
+        max_length=1000,
+        description="prices of GPU and CPU hours; default: costs are shown in hours",
+    )
     currency: str = Field("USD", min_length=1, max_length=8, description="the unit of all prices")
-    token: SecretStr | None = Field(None, description="access token; default: the one in the state folder")
+    token: SecretStr | None = Field(
+        None, description="access token; default: the one in the state folder"
+    )
 
     @property
     def cluster_host(self) -> str | None:
-        """The address or name at which other machines join the embedded cluster. None: it stays on loopback, or there is none."""
+        """The address or name at which other machines join the embedded cluster.
+
+        None: it stays on loopback, or there is none.
+        """
         return self.host if self.ray_address is None and _is_network_host(self.host) else None
 
     @property
@@ -72,11 +108,17 @@ class ServerSettings(BaseSettings):
         if token is not None:
             text = token.get_secret_value()
             if len(text) < MIN_TOKEN or not all("!" <= c <= "~" for c in text):
-                raise ValueError(f"must have at least {MIN_TOKEN} characters, all printable ASCII without spaces")
+                raise ValueError(
+                    f"must have at least {MIN_TOKEN} characters, all printable ASCII without spaces"
+                )
         return token
 
     secrets_key: SecretStr | None = Field(
-        None, description="comma-separated keys for job secrets: the first encrypts, all decrypt; default: the file secrets.key"
+        None,
+        description=(
+            "comma-separated keys for job secrets: the first encrypts, all decrypt; "
+            "default: the file secrets.key"
+        ),
     )
 
     @field_validator("secrets_key")
@@ -86,7 +128,9 @@ class ServerSettings(BaseSettings):
             split_keys(keys.get_secret_value())
         return keys
 
-    webhook_url: SecretStr | None = Field(None, description="URL that gets a POST for each cordon, lost node and failed job")
+    webhook_url: SecretStr | None = Field(
+        None, description="URL that gets a POST for each cordon, lost node and failed job"
+    )
 
     @field_validator("webhook_url")
     @classmethod
@@ -96,45 +140,96 @@ class ServerSettings(BaseSettings):
         return url
 
     queue_order: QueueOrder = Field(
-        "fifo", description="order of jobs with equal priority: fifo, or least_run_time, which lets short jobs pass"
+        "fifo",
+        description=(
+            "order of jobs with equal priority: fifo, or least_run_time, which lets short jobs pass"
+        ),
     )
-    min_run_s: float = Field(SchedulerConfig.min_run_s, ge=0, le=86400, description="seconds that a job trains before it can be preempted")
+    min_run_s: float = Field(
+        SchedulerConfig.min_run_s,
+        ge=0,
+        le=86400,
+        description="seconds that a job trains before it can be preempted",
+    )
     max_wait_hours: float = Field(
-        SchedulerConfig.max_wait_s / HOUR, gt=0, le=8760, description="hours in the queue after which no job passes it"
+        SchedulerConfig.max_wait_s / HOUR,
+        gt=0,
+        le=8760,
+        description="hours in the queue after which no job passes it",
     )
 
     @property
     def rules(self) -> SchedulerConfig:
         return SchedulerConfig(self.queue_order, self.min_run_s, self.max_wait_hours * HOUR)
 
-    user_connections: int = Field(UserLimits.connections, ge=1, description="the most open requests and streams of one user")
-    user_waiting_jobs: int = Field(UserLimits.waiting_jobs, ge=1, description="the most pending and suspended jobs of one user")
-    user_storage_gb: float = Field(UserLimits.storage_gb, gt=0, description="the most GB of uploads, code and checkpoints of one user")
+    user_connections: int = Field(
+        UserLimits.connections, ge=1, description="the most open requests and streams of one user"
+    )
+    user_waiting_jobs: int = Field(
+        UserLimits.waiting_jobs, ge=1, description="the most pending and suspended jobs of one user"
+    )
+    user_storage_gb: float = Field(
+        UserLimits.storage_gb,
+        gt=0,
+        description="the most GB of uploads, code and checkpoints of one user",
+    )
 
     @property
     def user_limits(self) -> UserLimits:
         return UserLimits(self.user_connections, self.user_waiting_jobs, self.user_storage_gb)
 
-    tls_certificate: FilePath | None = Field(None, description="PEM file with the server's certificate and its chain; default: no TLS")
-    tls_key: FilePath | None = Field(None, description="PEM file with the certificate's private key; default: it is in the same file")
-    oidc_issuer: str | None = Field(None, pattern=r"^https?://\S+$", description="URL of an OpenID Connect provider for the pages")
+    tls_certificate: FilePath | None = Field(
+        None, description="PEM file with the server's certificate and its chain; default: no TLS"
+    )
+    tls_key: FilePath | None = Field(
+        None,
+        description="PEM file with the certificate's private key; default: it is in the same file",
+    )
+    oidc_issuer: str | None = Field(
+        None,
+        pattern=r"^https?://\S+$",
+        description="URL of an OpenID Connect provider for the pages",
+    )
     oidc_client_id: str | None = Field(None, description="KeepStep's client id at that provider")
     oidc_client_secret: SecretStr | None = Field(None, description="its client secret")
-    oidc_trust_email: bool = Field(False, description="accept addresses about which the provider does not say whether it has verified them")
+    oidc_trust_email: bool = Field(
+        False,
+        description=(
+            "accept addresses about which the provider does not say whether it has verified them"
+        ),
+    )
     public_url: str | None = Field(
-        None, pattern=r"^https?://[^\s/]+/?$", description="where browsers reach the server; default: as they ask"
+        None,
+        pattern=r"^https?://[^\s/]+/?$",
+        description="where browsers reach the server; default: as they ask",
     )
 
     @model_validator(mode="after")
     def _complete(self) -> ServerSettings:
         if self.tls_key and not self.tls_certificate:
             raise ValueError("tls_key needs tls_certificate; set both")
-        if len({self.oidc_issuer is None, self.oidc_client_id is None, self.oidc_client_secret is None}) > 1:
-            raise ValueError("oidc_issuer, oidc_client_id and oidc_client_secret belong together; set all three")
+        if (
+            len(
+                {
+                    self.oidc_issuer is None,
+                    self.oidc_client_id is None,
+                    self.oidc_client_secret is None,
+                }
+            )
+            > 1
+        ):
+            raise ValueError(
+                "oidc_issuer, oidc_client_id and oidc_client_secret belong together; set all three"
+            )
         return self
 
-    project_uids: str = Field(f"{DEFAULT_UIDS[0]}-{DEFAULT_UIDS[-1]}", description="range of the user and group ids that projects get")
-    isolate_admins: bool = Field(False, description="also give a Unix user to projects that have only admins; needs root")
+    project_uids: str = Field(
+        f"{DEFAULT_UIDS[0]}-{DEFAULT_UIDS[-1]}",
+        description="range of the user and group ids that projects get",
+    )
+    isolate_admins: bool = Field(
+        False, description="also give a Unix user to projects that have only admins; needs root"
+    )
 
     @field_validator("project_uids")
     @classmethod
@@ -146,7 +241,12 @@ class ServerSettings(BaseSettings):
     def uids(self) -> range:
         return _parse_uids(self.project_uids)
 
-    warm_frameworks: str = Field("auto", description="what nodes keep imported: auto, all, off, or frameworks with commas between them")
+    warm_frameworks: str = Field(
+        "auto",
+        description=(
+            "what nodes keep imported: auto, all, off, or frameworks with commas between them"
+        ),
+    )
 
     @field_validator("warm_frameworks")
     @classmethod
@@ -157,7 +257,9 @@ class ServerSettings(BaseSettings):
 
     @property
     def warm(self) -> WarmPolicy:
-        return WarmPolicy(_frameworks(self.warm_frameworks), ahead=self.warm_frameworks not in ("auto", "off"))
+        return WarmPolicy(
+            _frameworks(self.warm_frameworks), ahead=self.warm_frameworks not in ("auto", "off")
+        )
 
     @field_validator("storage")
     @classmethod
@@ -171,7 +273,11 @@ class ServerSettings(BaseSettings):
     def _defaults(cls, values: dict[str, Any]) -> dict[str, Any]:
         folder = Path(values["state_dir"])
         values["database_url"] = values.get("database_url") or f"sqlite:///{folder / 'keepstep.db'}"
-        values["storage"] = values.get("storage") or saved_options.load_storage(folder) or str(folder / STORAGE_FOLDER)
+        values["storage"] = (
+            values.get("storage")
+            or saved_options.load_storage(folder)
+            or str(folder / STORAGE_FOLDER)
+        )
         if not values.get("ray_address") and (host := saved_options.load_host(folder)):
             values.setdefault("host", host)
         return values
@@ -186,7 +292,11 @@ class ServerSettings(BaseSettings):
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         folder = init_settings()["state_dir"]
-        return init_settings, env_settings, TomlConfigSettingsSource(settings_cls, toml_file=Path(folder) / CONFIG_FILE)
+        return (
+            init_settings,
+            env_settings,
+            TomlConfigSettingsSource(settings_cls, toml_file=Path(folder) / CONFIG_FILE),
+        )
 
 
 def _is_network_host(host: str) -> bool:
@@ -201,22 +311,37 @@ def _parse_uids(text: str) -> range:
     match = re.fullmatch(r"([0-9]+)-([0-9]+)", text)
     uids = range(int(match[1]), int(match[2]) + 1) if match else range(0)
     if not uids or uids[0] < 1000 or uids[-1] >= 2**31 or 65534 in uids or 65535 in uids:
-        raise ValueError("must be FIRST-LAST within 1000-65533 or 65536-2147483647, such as 50000-59999")
+        raise ValueError(
+            "must be FIRST-LAST within 1000-65533 or 65536-2147483647, such as 50000-59999"
+        )
     return uids
 
 
 def _frameworks(text: str) -> tuple[str, ...]:
-    return {"auto": WARMABLE, "all": WARMABLE, "off": ()}.get(text, tuple(name.strip() for name in text.split(",")))
+    return {"auto": WARMABLE, "all": WARMABLE, "off": ()}.get(
+        text, tuple(name.strip() for name in text.split(","))
+    )
 
 
 def load_server_settings(state_dir: Path | str | None = None, **chosen: Any) -> ServerSettings:
-    """Load the settings of a state folder. ``chosen`` values override the environment and the file unless None. Raises SettingsError."""
+    """Load the settings of a state folder.
+
+    ``chosen`` values override the environment and the file unless None. Raises SettingsError.
+    """
     folder = state_folder(state_dir)
     try:
-        return ServerSettings(state_dir=folder, **{key: value for key, value in chosen.items() if value is not None})
+        return ServerSettings(
+            state_dir=folder, **{key: value for key, value in chosen.items() if value is not None}
+        )
     except ValidationError as error:
-        lines = [f"{'.'.join(map(str, e['loc'])) or 'settings'}: {e['msg']}" for e in error.errors(include_url=False, include_input=False)]
-        raise SettingsError(f"invalid settings (from KEEPSTEP_* or {folder / CONFIG_FILE}):\n  " + "\n  ".join(lines)) from error
+        lines = [
+            f"{'.'.join(map(str, e['loc'])) or 'settings'}: {e['msg']}"
+            for e in error.errors(include_url=False, include_input=False)
+        ]
+        raise SettingsError(
+            f"invalid settings (from KEEPSTEP_* or {folder / CONFIG_FILE}):\n  "
+            + "\n  ".join(lines)
+        ) from error
     except (ValueError, RecursionError) as error:  # not TOML
         raise SettingsError(f"{folder / CONFIG_FILE} cannot be read: {error}") from error
 
@@ -227,7 +352,10 @@ def cluster_name(settings: ServerSettings) -> str:
 
 
 def embedded_name(settings: ServerSettings) -> str:
-    """Return the name of the state folder's embedded cluster. With SQLite it omits the host name, which may change."""
+    """Return the name of the state folder's embedded cluster.
+
+    With SQLite it omits the host name, which may change.
+    """
     host = "" if settings.database_url.startswith("sqlite") else f"{socket.gethostname()}:"
     return f"embedded in {host}{settings.state_dir.resolve()}"
 
@@ -240,12 +368,18 @@ def access_token(settings: ServerSettings) -> str:
     _make_once(path, lambda: secrets.token_urlsafe(32))
     token = read_stored_token(settings.state_dir)
     if token is None or len(token) < MIN_TOKEN:
-        raise SettingsError(f"{path} does not contain a token of at least {MIN_TOKEN} characters; delete the file to get a new token")
+        raise SettingsError(
+            f"{path} does not contain a token of at least {MIN_TOKEN} characters; "
+            "delete the file to get a new token"
+        )
     return token
 
 
 def secrets_keys(settings: ServerSettings, make: bool) -> tuple[str, ...]:
-    """Return the keys for secrets, the encrypting one first. ``make``: create one if there is none. Raises SettingsError."""
+    """Return the keys for secrets, the encrypting one first.
+
+    ``make``: create one if there is none. Raises SettingsError.
+    """
     if settings.secrets_key is not None:
         return split_keys(settings.secrets_key.get_secret_value())
     path = settings.state_dir / KEY_FILE
@@ -254,7 +388,10 @@ def secrets_keys(settings: ServerSettings, make: bool) -> tuple[str, ...]:
             _make_once(path, lambda: Fernet.generate_key().decode())
         return split_keys(path.read_text()) if path.exists() else ()
     except (OSError, ValueError) as error:
-        raise SettingsError(f"{path}: {error}; restore the original file, because job secrets cannot be decrypted without it") from error
+        raise SettingsError(
+            f"{path}: {error}; restore the original file, because job secrets cannot be decrypted "
+            "without it"
+        ) from error
 
 
 def split_keys(text: str) -> tuple[str, ...]:
@@ -264,14 +401,19 @@ def split_keys(text: str) -> tuple[str, ...]:
         try:
             Fernet(key)
         except ValueError:
-            raise ValueError(f"key {number} must be 32 random bytes in URL-safe base64, 44 characters") from None
+            raise ValueError(
+                f"key {number} must be 32 random bytes in URL-safe base64, 44 characters"
+            ) from None
     if not keys:
         raise ValueError("must contain at least one key")
     return keys
 
 
 def _make_once(path: Path, text: Callable[[], str]) -> None:
-    """Create a one-line file that only its owner can read, unless it exists. If two processes create it, one wins."""
+    """Create a one-line file that only its owner can read, unless it exists.
+
+    If two processes create it, one wins.
+    """
     if not path.exists():
         fresh = path.with_name(f"{path.name}.{secrets.token_hex(8)}")
         descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

@@ -1,7 +1,8 @@
 """Takes the jobs' files along when ``keepstep up`` leaves the default storage for a shared one.
 
-The marker (see ``adapters.storage.home``) moves last. Until then the old storage is the valid one, and a crash only repeats the copy.
-Afterward, the old one keeps all other files, but no server continues jobs from these outdated copies.
+The marker (see ``adapters.storage.home``) moves last. Until then the old storage is the valid one,
+and a crash only repeats the copy. Afterward, the old one keeps all other files, but no server
+continues jobs from these outdated copies.
 """
 
 from __future__ import annotations
@@ -30,14 +31,19 @@ UNCONFIRMED = b"copied\n"
 
 
 def adopt_storage(settings: ServerSettings, store: SqlStore, say: Callable[[str], None]) -> None:
-    """Make ``settings.storage`` the storage of this and all later commands. Raises SettingsError, Unavailable."""
+    """Make ``settings.storage`` the storage of this and all later commands.
+
+    Raises SettingsError, Unavailable.
+    """
     if settings.storage not in (store.storage(), settings.default_storage):
         _require_mounted(settings.storage)
     if settings.ray_address is None and _leaves_default(settings, store):
         _move(settings, store.installation(), say)
         say(_advise_on_old(Path(settings.default_storage), store))
     require_home(store, settings.storage)
-    saved_options.save_storage(settings.state_dir, "" if settings.storage == settings.default_storage else settings.storage)
+    saved_options.save_storage(
+        settings.state_dir, "" if settings.storage == settings.default_storage else settings.storage
+    )
 
 
 def _require_mounted(url: str) -> None:
@@ -45,22 +51,38 @@ def _require_mounted(url: str) -> None:
     target = local_path(url)
     if target is None or not os.access(FSTAB, os.R_OK):
         return
-    rows = (line.partition("#")[0].split() for line in FSTAB.read_text(errors="replace").splitlines())
+    rows = (
+        line.partition("#")[0].split() for line in FSTAB.read_text(errors="replace").splitlines()
+    )
     planned = {Path(row[1].replace(r"\040", " ")) for row in rows if len(row) > 1}
-    for folder in planned.intersection((target, *target.parents, target.resolve(), *target.resolve().parents)) - {Path("/")}:
-        if not any(Path(mount.mountpoint) == folder.resolve() for mount in psutil.disk_partitions(all=True)):
-            raise SettingsError(f"storage: {folder} is in {FSTAB} but not mounted, so a mount would hide your jobs' files; mount it first")
+    for folder in planned.intersection(
+        (target, *target.parents, target.resolve(), *target.resolve().parents)
+    ) - {Path("/")}:
+        if not any(
+            Path(mount.mountpoint) == folder.resolve() for mount in psutil.disk_partitions(all=True)
+        ):
+            raise SettingsError(
+                f"storage: {folder} is in {FSTAB} but not mounted, "
+                "so a mount would hide your jobs' files; mount it first"
+            )
 
 
 def _leaves_default(settings: ServerSettings, store: SqlStore) -> bool:
     old = settings.default_storage
     installation = store.installation()
-    if settings.storage == old or store.storage() != old or not Path(old, MARKS, installation).exists():
+    if (
+        settings.storage == old
+        or store.storage() != old
+        or not Path(old, MARKS, installation).exists()
+    ):
         return False
     try:
         return open_folder(settings.storage).child(MARKS).size(installation) != 0
     except Exception as error:  # storage drivers raise anything
-        raise SettingsError(f"storage: cannot read {settings.storage} ({error}); repair it, or choose another with --storage") from error
+        raise SettingsError(
+            f"storage: cannot read {settings.storage} ({error}); "
+            "repair it, or choose another with --storage"
+        ) from error
 
 
 def _move(settings: ServerSettings, installation: str, say: Callable[[str], None]) -> None:
@@ -68,7 +90,9 @@ def _move(settings: ServerSettings, installation: str, say: Callable[[str], None
     url = settings.storage
     target = local_path(url)
     if target is not None and target.resolve().is_relative_to(old.resolve()):
-        raise SettingsError(f"storage: {url} is inside the present storage; choose a folder outside of {old}")
+        raise SettingsError(
+            f"storage: {url} is inside the present storage; choose a folder outside of {old}"
+        )
     if embedded_cluster.find_cluster(settings.state_dir) is not None:
         save_and_end_cluster(settings, "must restart to change its storage", say)
     # The ranks of a lost cluster may still write.
@@ -82,7 +106,10 @@ def _move(settings: ServerSettings, installation: str, say: Callable[[str], None
         (old / MARKS / installation).unlink()
         markers.write(installation, [])
     except Exception as error:
-        raise SettingsError(f"storage: cannot copy {old} to {url} ({error}). No file is lost; fix that, and run this again") from error
+        raise SettingsError(
+            f"storage: cannot copy {old} to {url} ({error}). No file is lost; "
+            "fix that, and run this again"
+        ) from error
 
 
 def _advise_on_old(old: Path, store: SqlStore) -> str:
@@ -90,9 +117,17 @@ def _advise_on_old(old: Path, store: SqlStore) -> str:
     left = {entry.name for entry in old.iterdir()}.difference(FOLDERS)
     if left:
         reasons.append(f"KeepStep has not copied {format_file_names(left)}")
-    jobs = [job.id for job in store.open_jobs()[0] if any(str(path) in job.spec.model_dump_json() for path in (old, old.resolve()))]
+    jobs = [
+        job.id
+        for job in store.open_jobs()[0]
+        if any(str(path) in job.spec.model_dump_json() for path in (old, old.resolve()))
+    ]
     if jobs:
         reasons.append(f"it is named in the spec of {format_file_names(jobs)}")
     if reasons:
         return f"Don't delete {old}: {', and '.join(reasons)}"
-    return f"KeepStep no longer uses {old}. Delete it once the present jobs have ended, because their scripts may have saved that path"
+    return (
+        f"KeepStep no longer uses {old}. "
+        "Delete it once the present jobs have ended, because their scripts may have saved that "
+        "path"
+    )

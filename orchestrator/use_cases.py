@@ -1,4 +1,7 @@
-"""What routes and pages can reach. ``ControlPlane.use_cases`` creates it for each request, and needs a principal for that."""
+"""What routes and pages can reach.
+
+``ControlPlane.use_cases`` creates it for each request, and needs a principal for that.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,10 @@ from orchestrator.services.notifications.receivers import ReceiverService
 
 
 class ServerHealth(Protocol):
-    """The health of the server itself. It reveals nothing about jobs or nodes, so it needs no principal."""
+    """The health of the server itself.
+
+    It reveals nothing about jobs or nodes, so it needs no principal.
+    """
 
     def pass_age_s(self) -> float | None: ...
 
@@ -54,7 +60,10 @@ class ServerHealth(Protocol):
 
 @dataclass(frozen=True)
 class UseCases:
-    """Everything that ``principal`` can ask for. ``use_ticket``: see ``SqlStore``. ``audit``: see ``SqlAudit.page``."""
+    """Everything that ``principal`` can ask for.
+
+    ``use_ticket``: see ``SqlStore``. ``audit``: see ``SqlAudit.page``.
+    """
 
     principal: Principal
     service: JobService
@@ -78,7 +87,9 @@ class UseCases:
     users: UserService
     projects: ProjectService
     ownership: OwnershipService
-    audit: Callable[[Mapping[str, str], float | None, int, str | None], tuple[list[AuditRecord], str | None]]
+    audit: Callable[
+        [Mapping[str, str], float | None, int, str | None], tuple[list[AuditRecord], str | None]
+    ]
     reports: ReportService
     targets: ReceiverService
     storage_quota: StorageQuota

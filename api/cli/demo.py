@@ -1,6 +1,8 @@
-"""`keepstep demo`: trains a real model, kills one of its processes with SIGKILL, and proves that the recovery was exact.
+"""`keepstep demo`: trains a real model, kills one of its processes with SIGKILL, and proves that
+the recovery was exact.
 
-It then trains the same model without a kill. The demo fails unless both runs end with identical weights, bit for bit.
+It then trains the same model without a kill. The demo fails unless both runs end with identical
+weights, bit for bit.
 """
 
 from __future__ import annotations
@@ -30,7 +32,11 @@ from keepstep.client.transport import StreamEvent
 from keepstep.schemas import Incident
 
 # The wheel has its own copy. In a checkout, the example lies at the top.
-EXAMPLE = next(path for up in (0, 2) if (path := Path(__file__).parents[up] / "examples" / "char_lm" / "job.yaml").is_file())
+EXAMPLE = next(
+    path
+    for up in (0, 2)
+    if (path := Path(__file__).parents[up] / "examples" / "char_lm" / "job.yaml").is_file()
+)
 NODES = 2
 LIMIT_S = 300
 WAIT_S = 30 * 60  # for a person who looks at the web page
@@ -46,23 +52,35 @@ class DemoError(Exception):
 
 
 def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
-    """Return the exit code: 0 if the recovery was exact, 1 if not, 130 after Ctrl-C before the result.
+    """Return the exit code: 0 if the recovery was exact, 1 if not, 130 after Ctrl-C before the
+    result.
 
-    ``wait``: keep the server running at the end, to show the web page; None: only for a person at a terminal.
-    ``gpus``: give each node a GPU. ``steps``: of each run."""
-    console = Console(file=raw_stream(sys.stdout), highlight=False, width=None if sys.stdout.isatty() else UNWRAPPED)
+    ``wait``: keep the server running at the end, to show the web page; None: only for a person at a
+    terminal.
+    ``gpus``: give each node a GPU. ``steps``: of each run.
+    """
+    console = Console(
+        file=raw_stream(sys.stdout),
+        highlight=False,
+        width=None if sys.stdout.isatty() else UNWRAPPED,
+    )
     if gpus and (problem := _gpu_problem()):
         console.print(f"[red]the demo cannot start:[/] {escape_markup(problem)}")
         return 1
     size = ["--nodes", str(NODES), *(["--gpus-per-node", "1"] if gpus else [])]
-    console.print(f"[bold]1.[/] keepstep up {' '.join(size)}   (SQLite, Ray with two local nodes, control loop, API)")
+    console.print(
+        f"[bold]1.[/] keepstep up {' '.join(size)}   (SQLite, Ray with two local nodes, "
+        "control loop, API)"
+    )
     started = time.monotonic()
     folder = Path(tempfile.mkdtemp(prefix="keepstep-demo-"))
     if gpus:  # jobs wait for the first check of a node with GPUs
         (folder / "health.toml").write_text("start_delay_seconds = 0\n")
     try:
         with time_limit(LIMIT_S), temporary_server(folder, *size) as client:
-            console.print(f"   listens at {client.address} after {time.monotonic() - started:.1f} s")
+            console.print(
+                f"   listens at {client.address} after {time.monotonic() - started:.1f} s"
+            )
             _run_and_compare(client, console, gpus, steps)
             if _is_interactive() if wait is None else wait:
                 _show_page(client, console, folder)
@@ -73,7 +91,8 @@ def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
         if isinstance(error.__context__, DemoError | ServerStartError | TimeoutError):
             console.print(f"[red]the demo failed:[/] {escape_markup(str(error.__context__))}")
         console.print(
-            f"[red]the demo could not stop its server:[/] {escape_markup(str(error))}\nstop it with: keepstep down --state-dir {folder}"
+            f"[red]the demo could not stop its server:[/] {escape_markup(str(error))}\n"
+            f"stop it with: keepstep down --state-dir {folder}"
         )
         return 1
     except (DemoError, ServerStartError, TimeoutError) as error:
@@ -99,9 +118,12 @@ def _show_page(client: Client, console: Console, folder: Path) -> None:
     terminal = os.isatty(0)  # ask now, because a closed terminal says no
     with suppress(KeyboardInterrupt, OSError):
         console.print(
-            f"\n[bold]7.[/] See the run, its loss curve and the kill in your browser:\n\n   {link}\n\n"
-            f"   The link signs you in once, within 5 minutes. After that, use the token in {escape_markup(str(folder / 'token'))}.\n"
-            f"   Press Enter to stop the server and delete the run. Otherwise that happens in {WAIT_S // 60} minutes.",
+            "\n[bold]7.[/] See the run, its loss curve and the kill in your browser:\n"
+            f"\n   {link}\n"
+            "\n   The link signs you in once, within 5 minutes. "
+            f"After that, use the token in {escape_markup(str(folder / 'token'))}.\n"
+            "   Press Enter to stop the server and delete the run. "
+            f"Otherwise that happens in {WAIT_S // 60} minutes.",
             soft_wrap=True,
         )
         if select.select([0], [], [], WAIT_S)[0] and not os.read(0, 1024) and not terminal:
@@ -109,20 +131,33 @@ def _show_page(client: Client, console: Console, folder: Path) -> None:
 
 
 def _gpu_problem() -> str | None:
-    """Return why the nodes cannot each have a GPU; None if they can. A child asks, so that this process holds no GPU."""
-    count = "import torch; print(torch.accelerator.device_count() if torch.accelerator.is_available() else 0)"
-    done = subprocess.run([sys.executable, "-P", "-c", count], capture_output=True, text=True, check=False)
+    """Return why the nodes cannot each have a GPU; None if they can.
+
+    A child asks, so that this process holds no GPU.
+    """
+    count = (
+        "import torch; print(torch.accelerator.device_count() if "
+        "torch.accelerator.is_available() else 0)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", count], capture_output=True, text=True, check=False
+    )
     if done.returncode != 0:
         return f"PyTorch cannot count the GPUs: {done.stderr[-2000:]}"
     found = int(done.stdout.split()[-1])
     if found < NODES:
-        return f"--gpus needs {NODES} GPUs, but PyTorch can use {found}. Check the driver and the build of PyTorch, or leave out --gpus"
+        return (
+            f"--gpus needs {NODES} GPUs, but PyTorch can use {found}. "
+            "Check the driver and the build of PyTorch, or leave out --gpus"
+        )
     return None
 
 
 @dataclass(frozen=True)
 class DemoResult:
-    """The result of one training run: the hash of its weights, the text it generated, repeated steps and incidents."""
+    """The result of one training run: the hash of its weights, the text it generated, repeated
+    steps and incidents.
+    """
 
     weights: str | None
     text: str
@@ -131,38 +166,63 @@ class DemoResult:
 
 
 def require_equal(interrupted: DemoResult, uninterrupted: DemoResult) -> None:
-    """Raise DemoFailed unless the first run recovered from the kill, the second had no failure, and their weights are equal."""
+    """Raise DemoFailed unless the first run recovered from the kill, the second had no failure, and
+    their weights are equal.
+    """
     if not any(i["recovery_seconds"] is not None for i in interrupted.incidents):
         raise DemoError("the job has no recovered incident, although a rank was killed")
     for incident in interrupted.incidents:
         if incident["verification"] == "differs":
             raise DemoError(f"the resume differs: {incident['verification_detail']}")
     if uninterrupted.incidents:
-        raise DemoError(f"the run without a kill failed too: {uninterrupted.incidents[0]['message']}")
+        raise DemoError(
+            f"the run without a kill failed too: {uninterrupted.incidents[0]['message']}"
+        )
     if interrupted.weights is None or uninterrupted.weights is None:
         raise DemoError("a run ended without printing the hash of its weights")
     if interrupted.weights != uninterrupted.weights:
-        raise DemoError(f"the weights differ: {interrupted.weights} with the kill, {uninterrupted.weights} without it")
+        raise DemoError(
+            f"the weights differ: {interrupted.weights} with the kill, "
+            f"{uninterrupted.weights} without it"
+        )
 
 
 def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -> None:
-    interrupted = _DemoTraining(client, console, "interrupted", gpus, steps, kill_at=steps // 3).follow()
-    uninterrupted = _DemoTraining(client, console, "uninterrupted", gpus, steps, kill_at=None).follow()
+    interrupted = _DemoTraining(
+        client, console, "interrupted", gpus, steps, kill_at=steps // 3
+    ).follow()
+    uninterrupted = _DemoTraining(
+        client, console, "uninterrupted", gpus, steps, kill_at=None
+    ).follow()
     require_equal(interrupted, uninterrupted)
     lost = sum(i["recovery_seconds"] or 0.0 for i in interrupted.incidents)
     console.print("[bold]6.[/] Text from the trained model, and the SHA-256 of its weights:\n")
     console.print(escape_controls(interrupted.text), style="cyan", markup=False)
-    console.print(f"\n  interrupted    {interrupted.weights}\n  uninterrupted  {uninterrupted.weights}", soft_wrap=True)
     console.print(
-        f"\n[bold green]EQUAL, bit for bit.[/] The kill cost {lost:.2f} s and repeated {_format_steps(interrupted.again)}. "
-        "KeepStep recovered on its own."
+        f"\n  interrupted    {interrupted.weights}\n  uninterrupted  {uninterrupted.weights}",
+        soft_wrap=True,
+    )
+    console.print(
+        f"\n[bold green]EQUAL, bit for bit.[/] The kill cost {lost:.2f} s and repeated "
+        f"{_format_steps(interrupted.again)}. KeepStep recovered on its own."
     )
 
 
 class _DemoTraining:
-    """Runs the example and shows its progress. Kills rank 1 when step ``kill_at`` is done, if given."""
+    """Runs the example and shows its progress.
 
-    def __init__(self, client: Client, console: Console, name: str, gpus: bool, steps: int, kill_at: int | None) -> None:
+    Kills rank 1 when step ``kill_at`` is done, if given.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        console: Console,
+        name: str,
+        gpus: bool,
+        steps: int,
+        kill_at: int | None,
+    ) -> None:
         self._client = client
         self._console = console
         self._name = name
@@ -177,10 +237,24 @@ class _DemoTraining:
 
     def follow(self) -> DemoResult:
         self._job = self._submit()
-        number, kind = ("2", "PyTorch DDP on 2 nodes") if self._kill_at else ("5", "the same job without a kill")
-        self._console.print(f"[bold]{number}.[/] keepstep submit -f {EXAMPLE.parent.name}/{EXAMPLE.name}\n   {self._job}: {kind}")
-        columns = (TextColumn("   step"), MofNCompleteColumn(), BarColumn(), TextColumn("loss {task.fields[loss]}"))
-        with Progress(*columns, console=self._console, transient=True, disable=not self._console.is_terminal) as progress:
+        number, kind = (
+            ("2", "PyTorch DDP on 2 nodes")
+            if self._kill_at
+            else ("5", "the same job without a kill")
+        )
+        self._console.print(
+            f"[bold]{number}.[/] keepstep submit -f {EXAMPLE.parent.name}/{EXAMPLE.name}\n"
+            f"   {self._job}: {kind}"
+        )
+        columns = (
+            TextColumn("   step"),
+            MofNCompleteColumn(),
+            BarColumn(),
+            TextColumn("loss {task.fields[loss]}"),
+        )
+        with Progress(
+            *columns, console=self._console, transient=True, disable=not self._console.is_terminal
+        ) as progress:
             task = progress.add_task("", total=self._total, loss="-")
             for event in self._client.follow_logs(self._job, rank=0):
                 if event.kind == "log" and (found := STEP_LINE.search(event.data["text"])):
@@ -194,24 +268,42 @@ class _DemoTraining:
 
     def _submit(self) -> str:
         example = job_file.read_job_file(EXAMPLE)
-        command = ["python", "train.py", "--steps", str(self._total), "--sample", str(self._total * 2 // 3)]
+        command = [
+            "python",
+            "train.py",
+            "--steps",
+            str(self._total),
+            "--sample",
+            str(self._total * 2 // 3),
+        ]
         command += ["--deterministic"] if self._gpus else []
         resources = example.spec["resources"] | {"gpus_per_node": int(self._gpus)}
-        spec = example.spec | {"name": self._name, "command": command, "resources": resources, "success": {"steps": self._total}}
+        spec = example.spec | {
+            "name": self._name,
+            "command": command,
+            "resources": resources,
+            "success": {"steps": self._total},
+        }
         return self._client.submit(replace(example, spec=spec))["id"]
 
     def _show_device(self, kind: str) -> None:
         if self._gpus and kind == "cpu":
             raise DemoError("the job got GPUs, but trains on CPUs")
         if not self._steps:
-            self._console.print("   trains on CPUs" if kind == "cpu" else f"   trains on GPUs ({kind}), with deterministic kernels")
+            self._console.print(
+                "   trains on CPUs"
+                if kind == "cpu"
+                else f"   trains on GPUs ({kind}), with deterministic kernels"
+            )
 
     def _step(self, step: int, loss: str, event: StreamEvent) -> None:
         self._steps.append(step)
         self._weights = None
         self._written.clear()
         if step % SHOW_EVERY == 0 or step == 1:
-            self._console.print(f"   step {step:4d}   loss {loss}   generation {event.data['generation']}")
+            self._console.print(
+                f"   step {step:4d}   loss {loss}   generation {event.data['generation']}"
+            )
         if self._kill_at is not None and not self._killed and step >= self._kill_at:
             self._kill(step)
         elif self._killed and not self._recovery_shown and event.data["generation"] > 0:
@@ -229,7 +321,10 @@ class _DemoTraining:
         assert victim["pid"] is not None
         os.kill(victim["pid"], signal.SIGKILL)
         self._killed = True
-        self._console.print(f"[bold]3.[/] [red]kill -9 {victim['pid']}[/]   (rank 1, at step {step} of {self._total})")
+        self._console.print(
+            f"[bold]3.[/] [red]kill -9 {victim['pid']}[/]   (rank 1, "
+            f"at step {step} of {self._total})"
+        )
 
     def _show_recovery(self) -> None:
         for incident in self._client.incidents(self._job):
@@ -240,7 +335,9 @@ class _DemoTraining:
                 again = _format_steps(incident["lost_steps"])
                 self._console.print(
                     f"[bold]4.[/] [green]recovered in {seconds:.2f} s[/], {again} lost, "
-                    f"state from {incident['restored_from']}\n   {escape_markup(incident['message'])}\n   phases in ms: {phases}"
+                    f"state from {incident['restored_from']}\n"
+                    f"   {escape_markup(incident['message'])}\n"
+                    f"   phases in ms: {phases}"
                 )
                 self._show_verification(incident)
 
@@ -259,7 +356,12 @@ class _DemoTraining:
         missing = sorted(set(range(1, self._total + 1)) - set(self._steps))
         if missing:
             raise DemoError(f"the job's log lacks steps {missing[:10]}")
-        return DemoResult(self._weights, "".join(self._written).strip(), len(self._steps) - self._total, self._client.incidents(self._job))
+        return DemoResult(
+            self._weights,
+            "".join(self._written).strip(),
+            len(self._steps) - self._total,
+            self._client.incidents(self._job),
+        )
 
 
 def escape_markup(text: str) -> str:
@@ -268,4 +370,8 @@ def escape_markup(text: str) -> str:
 
 
 def _format_steps(count: int | None) -> str:
-    return "an unknown number of steps" if count is None else f"{count} step{'' if count == 1 else 's'}"
+    return (
+        "an unknown number of steps"
+        if count is None
+        else f"{count} step{'' if count == 1 else 's'}"
+    )

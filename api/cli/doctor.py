@@ -1,7 +1,7 @@
 """Checks what a server needs on this machine, and suggests a remedy for each problem.
 
-Invariants: every check runs, whatever the others find; a check that fails to run counts as a problem; the only thing written is a probe
-file in the storage, which is removed again.
+Invariants: every check runs, whatever the others find; a check that fails to run counts as a
+problem; the only thing written is a probe file in the storage, which is removed again.
 """
 
 from __future__ import annotations
@@ -38,7 +38,14 @@ from orchestrator.core.access.isolation import isolation_gaps, shared_projects
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.settings import ServerSettings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
-from workers.health.admission import GIB, MAX_CLOCK_SKEW_S, AdmissionError, Finding, check_shared_memory, run_check
+from workers.health.admission import (
+    GIB,
+    MAX_CLOCK_SKEW_S,
+    AdmissionError,
+    Finding,
+    check_shared_memory,
+    run_check,
+)
 from workers.storage.folders import local_path, open_folder
 from workers.system import memory_limits
 from workers.system.private_files import OTHERS, find_unsafe_parent, is_accessible
@@ -53,7 +60,10 @@ PACKAGES = [row.extra for row in BASES.values() if row.extra]
 def examine_all(settings: ServerSettings) -> list[Finding]:
     """Check the server and its nodes, or a machine that has joined a cluster."""
     if node_doctor.has_joined(settings) and read_server_record(settings.state_dir) is None:
-        return [*node_doctor.examine_member(settings), run_check("open files", _check_open_files, settings)]
+        return [
+            *node_doctor.examine_member(settings),
+            run_check("open files", _check_open_files, settings),
+        ]
     return examine_server(settings) + node_doctor.examine_nodes(settings)
 
 
@@ -71,7 +81,9 @@ def _check_versions(_: ServerSettings) -> str:
             continue
     text = f"Python {sys.version.split()[0]}, {', '.join(found)}"
     if not any(f.split()[0] in PACKAGES for f in found):
-        extras = format_choices([f"keepstep[{row.extra}]" for row in BASES.values() if row.extra and row.adapter])
+        extras = format_choices(
+            [f"keepstep[{row.extra}]" for row in BASES.values() if row.extra and row.adapter]
+        )
         raise AdmissionError(f"{text}: no framework", f"install {extras} on every node that trains")
     return text
 
@@ -85,20 +97,32 @@ def _check_state_folder(settings: ServerSettings) -> str:
         raise AdmissionError(*problem)
     _check_not_replaceable(folder)
     if not os.access(folder, os.W_OK | os.X_OK):
-        raise AdmissionError(f"you cannot write to {folder}", "change its permissions, or choose another folder with --state-dir")
+        raise AdmissionError(
+            f"you cannot write to {folder}",
+            "change its permissions, or choose another folder with --state-dir",
+        )
     token = folder / TOKEN_FILE
     if _is_open_to_others(token):
-        raise AdmissionError(f"other users can read {token}", f"run `chmod 600 {token}`; for a new token, delete it and restart the server")
-    opened = sorted(str(file) for file in folder.iterdir() if file.is_file() and _is_open_to_others(file))
+        raise AdmissionError(
+            f"other users can read {token}",
+            f"run `chmod 600 {token}`; for a new token, delete it and restart the server",
+        )
+    opened = sorted(
+        str(file) for file in folder.iterdir() if file.is_file() and _is_open_to_others(file)
+    )
     if opened:
-        raise AdmissionError(f"other users can read {', '.join(opened)}", f"run `chmod 600 {' '.join(opened)}`")
+        raise AdmissionError(
+            f"other users can read {', '.join(opened)}", f"run `chmod 600 {' '.join(opened)}`"
+        )
     return str(folder)
 
 
 def _check_not_replaceable(folder: Path) -> None:
     above = find_unsafe_parent(folder)
     if above is not None:
-        raise AdmissionError(f"every user of this machine can replace {folder}", f"run `chmod +t {above}`")
+        raise AdmissionError(
+            f"every user of this machine can replace {folder}", f"run `chmod +t {above}`"
+        )
 
 
 def _is_open_to_others(file: Path) -> bool:
@@ -109,7 +133,10 @@ def _check_secrets(settings: ServerSettings) -> str:
     """Check that the secrets in the database can be decrypted."""
     file = settings.state_dir / KEY_FILE
     if settings.secrets_key is None and _is_open_to_others(file):
-        raise AdmissionError(f"other users can read {file}", f"run `chmod 600 {file}`; if someone has read it, replace your jobs' secrets")
+        raise AdmissionError(
+            f"other users can read {file}",
+            f"run `chmod 600 {file}`; if someone has read it, replace your jobs' secrets",
+        )
     try:
         keys = secrets_keys(settings, make=False)
     except SettingsError as error:
@@ -117,7 +144,10 @@ def _check_secrets(settings: ServerSettings) -> str:
     try:
         jobs = maintenance.try_secrets(settings, keys)
     except Locked as error:
-        remedy = f"restore {file} from a backup, or set KEEPSTEP_SECRETS_KEY to the original key and restart the server"
+        remedy = (
+            f"restore {file} from a backup, or set KEEPSTEP_SECRETS_KEY to the original key and "
+            "restart the server"
+        )
         raise AdmissionError(str(error), remedy) from error
     return f"the secrets of {jobs} jobs can be decrypted" if jobs else "no job has secrets"
 
@@ -127,12 +157,16 @@ def _check_database(settings: ServerSettings) -> str:
     try:
         found = maintenance.missing_revisions(settings)
     except Unavailable as error:
-        raise AdmissionError(f"{shown}: {error}", "start the database, or correct KEEPSTEP_DATABASE_URL") from error
+        raise AdmissionError(
+            f"{shown}: {error}", "start the database, or correct KEEPSTEP_DATABASE_URL"
+        ) from error
     if found is None:
         return f"{shown} does not exist yet; `keepstep up` creates it"
     missing, took = found
     if missing:
-        raise AdmissionError(f"{shown}: the schema lacks revisions {', '.join(missing)}", "run `keepstep db upgrade`")
+        raise AdmissionError(
+            f"{shown}: the schema lacks revisions {', '.join(missing)}", "run `keepstep db upgrade`"
+        )
     return f"{shown} answers in {took * 1000:.0f} ms; the schema is up to date"
 
 
@@ -142,9 +176,15 @@ def _check_cluster(settings: ServerSettings) -> str:
         cluster = embedded_cluster.find_cluster(settings.state_dir)
         if cluster is None:
             return "no embedded cluster is running; `keepstep up` starts one"
-        opened = [str(folder) for folder in cluster_record.cluster_folders(cluster) if folder.exists() and is_accessible(folder)]
+        opened = [
+            str(folder)
+            for folder in cluster_record.cluster_folders(cluster)
+            if folder.exists() and is_accessible(folder)
+        ]
         if opened:
-            raise AdmissionError(f"other users can open {', '.join(opened)}", f"run `chmod 700 {' '.join(opened)}`")
+            raise AdmissionError(
+                f"other users can open {', '.join(opened)}", f"run `chmod 700 {' '.join(opened)}`"
+            )
         if cluster.host:
             return f"embedded, open to other machines at {cluster.address}"
         return f"embedded, {cluster.nodes} nodes at {cluster.address}"
@@ -152,7 +192,9 @@ def _check_cluster(settings: ServerSettings) -> str:
         check_reachable(address)
     except Unavailable as error:
         raise AdmissionError(
-            str(error), "start Ray there, or set KEEPSTEP_RAY_ADDRESS to host:port of the Ray head, without ray://"
+            str(error),
+            "start Ray there, or set KEEPSTEP_RAY_ADDRESS to host:port of the Ray head, "
+            "without ray://",
         ) from error
     return _compare_versions(address)
 
@@ -163,8 +205,13 @@ def _compare_versions(address: str) -> str:
     except Unavailable as error:  # this shell may lack the server's token
         return f"{address} accepts connections, but its version is unknown: {error}"
     if mismatch:
-        raise AdmissionError(mismatch, "start Ray with this machine's versions on all nodes, as `keepstep head` does")
-    return f"{address} runs the same Ray and Python as this machine. Nodes from `ray start` need RAY_memory_monitor_refresh_ms=0"
+        raise AdmissionError(
+            mismatch, "start Ray with this machine's versions on all nodes, as `keepstep head` does"
+        )
+    return (
+        f"{address} runs the same Ray and Python as this machine. "
+        "Nodes from `ray start` need RAY_memory_monitor_refresh_ms=0"
+    )
 
 
 def _check_storage(settings: ServerSettings) -> str:
@@ -183,10 +230,14 @@ def _check_storage(settings: ServerSettings) -> str:
     try:
         folder.write(name, [content])
         if b"".join(folder.read(name)) != content:
-            raise AdmissionError(f"{settings.storage} returned different bytes than were written", "do not store checkpoints there")
+            raise AdmissionError(
+                f"{settings.storage} returned different bytes than were written",
+                "do not store checkpoints there",
+            )
     except OSError as error:
         raise AdmissionError(
-            f"{settings.storage}: {error}", "make it writable for this user, or choose another with KEEPSTEP_STORAGE"
+            f"{settings.storage}: {error}",
+            "make it writable for this user, or choose another with KEEPSTEP_STORAGE",
         ) from error
     finally:
         folder.remove(name)
@@ -196,9 +247,13 @@ def _check_storage(settings: ServerSettings) -> str:
     free = shutil.disk_usage(settings.storage).free
     if free < MIN_DISK:
         raise AdmissionError(
-            f"{settings.storage} has {free / GIB:.1f} GiB free", f"free {MIN_DISK // GIB} GiB plus room for several checkpoints"
+            f"{settings.storage} has {free / GIB:.1f} GiB free",
+            f"free {MIN_DISK // GIB} GiB plus room for several checkpoints",
         )
-    return f"{settings.storage} writes and reads back 4 KiB in {took:.0f} ms, {free / GIB:.0f} GiB free"
+    return (
+        f"{settings.storage} writes and reads back 4 KiB in {took:.0f} ms, "
+        f"{free / GIB:.0f} GiB free"
+    )
 
 
 def _check_isolation(settings: ServerSettings) -> str:
@@ -210,7 +265,9 @@ def _check_isolation(settings: ServerSettings) -> str:
         return "unknown until the database answers"
     gaps = isolation_gaps(projects, users, inspect_isolation(settings.storage))
     if gaps:
-        raise AdmissionError(". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”")
+        raise AdmissionError(
+            ". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”"
+        )
     shared = projects if settings.isolate_admins else shared_projects(projects, users)
     names = [project.name for project in projects if project.unix_user or project in shared]
     if not names:
@@ -218,12 +275,20 @@ def _check_isolation(settings: ServerSettings) -> str:
     # Else other machines run them, and each job says what is missing there.
     if settings.ray_address is None:
         if os.geteuid() != 0:
-            raise AdmissionError("the built-in cluster cannot switch to the Unix users of projects", "run `keepstep up` as root")
+            raise AdmissionError(
+                "the built-in cluster cannot switch to the Unix users of projects",
+                "run `keepstep up` as root",
+            )
         problem = memory_limits.find_cgroup_problem()
         if problem is not None:
-            raise AdmissionError(f"memory_gb is not enforced: {problem}", "let this process create cgroups")
+            raise AdmissionError(
+                f"memory_gb is not enforced: {problem}", "let this process create cgroups"
+            )
     elif tls.lacks_tls(settings.ray_address):
-        raise AdmissionError(f"Ray does not use TLS, so jobs of these projects will fail: {', '.join(names)}", TURN_ON_TLS)
+        raise AdmissionError(
+            f"Ray does not use TLS, so jobs of these projects will fail: {', '.join(names)}",
+            TURN_ON_TLS,
+        )
     return f"these projects have their own Unix users: {', '.join(names)}"
 
 
@@ -233,12 +298,16 @@ def _check_server(settings: ServerSettings) -> str:
         return "no server is running on this state folder; `keepstep up` starts one"
     try:
         answer = httpx.get(
-            f"{found.address}/readyz", timeout=CONNECT_S, trust_env=False, verify=build_ssl_context(found.address, found.certificate)
+            f"{found.address}/readyz",
+            timeout=CONNECT_S,
+            trust_env=False,
+            verify=build_ssl_context(found.address, found.certificate),
         )
         detail = str(answer.json()["detail"])
     except (httpx.HTTPError, ValueError, KeyError) as error:
         raise AdmissionError(
-            f"{found.address} does not answer: {error}", "see server.log; if the server is gone, run `keepstep up`"
+            f"{found.address} does not answer: {error}",
+            "see server.log; if the server is gone, run `keepstep up`",
         ) from error
     if answer.status_code != httpx.codes.OK:
         raise AdmissionError(f"{found.address} is not ready: {detail}", "see server.log")
@@ -257,7 +326,8 @@ def _check_port(settings: ServerSettings) -> str:
             if found is not None and urlsplit(found.address).port == settings.port:
                 return f"the server of this state folder listens on {settings.host}:{settings.port}"
             raise AdmissionError(
-                f"{settings.host}:{settings.port}: {error.strerror}", "choose another with --port; 0 picks a free one"
+                f"{settings.host}:{settings.port}: {error.strerror}",
+                "choose another with --port; 0 picks a free one",
             ) from error
     return f"{settings.host}:{settings.port} is free"
 
@@ -268,14 +338,20 @@ def _check_clock(settings: ServerSettings) -> str:
     if ahead is None:
         return "SQLite uses this machine's clock"
     if abs(ahead) > MAX_CLOCK_SKEW_S:
-        raise AdmissionError(f"the database's clock is {ahead:+.1f} s off this machine's", "synchronize both machines with NTP or chrony")
+        raise AdmissionError(
+            f"the database's clock is {ahead:+.1f} s off this machine's",
+            "synchronize both machines with NTP or chrony",
+        )
     return f"the database's clock is {ahead:+.2f} s off this machine's"
 
 
 def _check_open_files(_: ServerSettings) -> str:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if limit < MIN_OPEN_FILES:
-        raise AdmissionError(f"a process may open {limit} files", f"raise the limit to at least {MIN_OPEN_FILES}: `ulimit -n 65536`")
+        raise AdmissionError(
+            f"a process may open {limit} files",
+            f"raise the limit to at least {MIN_OPEN_FILES}: `ulimit -n 65536`",
+        )
     return f"a process may open {limit} files"
 
 

@@ -1,4 +1,6 @@
-"""The findings of `keepstep doctor` about nodes: all of them on the server, and its own on a machine that has joined."""
+"""The findings of `keepstep doctor` about nodes: all of them on the server, and its own on a
+machine that has joined.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,12 @@ from workers.health.inspector import examine_machine
 from workers.health.storage_proof import StorageUnusable, build_not_shared_error, require_writable
 
 ROWS = 3  # for each check and outcome, and one more for all other nodes
-LOST = Finding("answer", False, "it has left the cluster", "start it again, or see `keepstep node get NODE` if it is gone for good")
+LOST = Finding(
+    "answer",
+    False,
+    "it has left the cluster",
+    "start it again, or see `keepstep node get NODE` if it is gone for good",
+)
 SHUT_DOWN = Finding("answer", True, "not checked, because it was shut down")
 
 
@@ -35,7 +42,10 @@ class NodesFinding(Finding):
 
 
 def examine_nodes(settings: ServerSettings) -> list[Finding]:
-    """Check all nodes of the server's cluster. Returns nothing if the built-in cluster does not run."""
+    """Check all nodes of the server's cluster.
+
+    Returns nothing if the built-in cluster does not run.
+    """
     try:
         if settings.ray_address is not None:
             found = survey_nodes(settings.ray_address, {}, settings.storage)
@@ -47,18 +57,33 @@ def examine_nodes(settings: ServerSettings) -> list[Finding]:
             return []
         absent = find_absent_nodes(settings, {name for name, _ in found})
     except (Unavailable, SettingsError, OSError) as error:
-        return [Finding("nodes", False, f"not checked: {error}", "run this beside a running server, with its user and its variables")]
+        return [
+            Finding(
+                "nodes",
+                False,
+                f"not checked: {error}",
+                "run this beside a running server, with its user and its variables",
+            )
+        ]
     return group_findings([*absent, *found])
 
 
-def find_absent_nodes(settings: ServerSettings, present: Collection[str]) -> list[tuple[str, Finding]]:
-    """Return a finding for each other node that the server lists. Raises SettingsError, Unavailable."""
+def find_absent_nodes(
+    settings: ServerSettings, present: Collection[str]
+) -> list[tuple[str, Finding]]:
+    """Return a finding for each other node that the server lists.
+
+    Raises SettingsError, Unavailable.
+    """
     absent = (record for record in maintenance.list_workers(settings) if record.name not in present)
     return sorted((record.name, SHUT_DOWN if record.is_shut_down else LOST) for record in absent)
 
 
 def group_findings(found: Iterable[tuple[str, Finding]]) -> list[Finding]:
-    """Merge the findings of nodes into a few rows for each check. Those that differ only in numbers share a row."""
+    """Merge the findings of nodes into a few rows for each check.
+
+    Those that differ only in numbers share a row.
+    """
     outcomes: dict[tuple[str, bool], dict[str, list[tuple[str, Finding]]]] = {}
     for node, finding in found:
         alike = outcomes.setdefault((finding.name, finding.ok), {})
@@ -76,7 +101,9 @@ def _as_row(group: Sequence[tuple[str, Finding]]) -> NodesFinding:
     first = group[0][1]
     listed = format_names(names)
     example = "" if all(finding == first for _, finding in group) else f". On {names[0]}"
-    return NodesFinding(f"node {first.name}", first.ok, f"{listed}{example}: {first.detail}", first.remedy, names)
+    return NodesFinding(
+        f"node {first.name}", first.ok, f"{listed}{example}: {first.detail}", first.remedy, names
+    )
 
 
 def has_joined(settings: ServerSettings) -> bool:
@@ -84,7 +111,10 @@ def has_joined(settings: ServerSettings) -> bool:
 
 
 def examine_member(settings: ServerSettings) -> list[Finding]:
-    """Check a machine that has joined a cluster. It has no login for the server. Raises SettingsError."""
+    """Check a machine that has joined a cluster.
+
+    It has no login for the server. Raises SettingsError.
+    """
     member = membership.load_membership(settings.state_dir)
     systemd.adopt_environment(units.NODE, settings.state_dir)  # such as the credentials of a bucket
     return [
@@ -99,9 +129,13 @@ def _check_running(settings: ServerSettings) -> str:
     try:
         membership.require_no_node(settings.state_dir)
     except SettingsError:
-        return "`keepstep join` runs. To compare versions, clock, ports and storage, run `keepstep doctor` on the server"
+        return (
+            "`keepstep join` runs. To compare versions, clock, ports and storage, "
+            "run `keepstep doctor` on the server"
+        )
     raise AdmissionError(
-        "this machine has joined a cluster, but its node does not run", "run `keepstep join`, or start keepstep-node.service"
+        "this machine has joined a cluster, but its node does not run",
+        "run `keepstep join`, or start keepstep-node.service",
     )
 
 
@@ -109,7 +143,9 @@ def _check_head(address: str) -> str:
     try:
         check_reachable(address)
     except Unavailable as error:
-        raise AdmissionError(str(error), "start `keepstep up` on the first machine, and check the firewall") from error
+        raise AdmissionError(
+            str(error), "start `keepstep up` on the first machine, and check the firewall"
+        ) from error
     return f"the head at {address} accepts connections"
 
 

@@ -1,7 +1,9 @@
-"""Keeps this machine's node in its cluster: waits for the head, and starts the node again whenever it ends.
+"""Keeps this machine's node in its cluster: waits for the head, and starts the node again whenever
+it ends.
 
-A process can join only one Ray cluster, and Ray may abort it. So each start is a child process, which ends with this one. It gets our
-signals, and reports through a pipe: an empty line when it has joined, and a sentence if it fails.
+A process can join only one Ray cluster, and Ray may abort it. So each start is a child process,
+which ends with this one. It gets our signals, and reports through a pipe: an empty line when it has
+joined, and a sentence if it fails.
 """
 
 from __future__ import annotations
@@ -24,7 +26,11 @@ from pydantic import BaseModel
 from keepstep.cli.output import show, terminal
 from keepstep.client.errors import ClientError
 from keepstep.launcher.launcher import die_with_parent
-from orchestrator.adapters.ray.cluster.network_node import MachineOptions, OfferedResources, run_ray_node
+from orchestrator.adapters.ray.cluster.network_node import (
+    MachineOptions,
+    OfferedResources,
+    run_ray_node,
+)
 from orchestrator.adapters.ray.cluster.session_folder import empty_if_large
 from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.errors import Unavailable
@@ -44,9 +50,17 @@ class NodeStartOptions(BaseModel):
 
 
 class NodeSupervisor:
-    """``environment``: the node's. ``joined`` gets the head's address each time that the node has joined."""
+    """``environment``: the node's.
 
-    def __init__(self, order: NodeStartOptions, environment: Mapping[str, str], joined: Callable[[str], None] | None = None) -> None:
+    ``joined`` gets the head's address each time that the node has joined.
+    """
+
+    def __init__(
+        self,
+        order: NodeStartOptions,
+        environment: Mapping[str, str],
+        joined: Callable[[str], None] | None = None,
+    ) -> None:
         self._order = order
         self._environment = environment
         self._joined = joined
@@ -56,7 +70,10 @@ class NodeSupervisor:
         self._last_remark = ""
 
     def run(self) -> None:
-        """Run until SIGINT or SIGTERM. Raises Unavailable if the head answers but the first start fails, as with a wrong option."""
+        """Run until SIGINT or SIGTERM.
+
+        Raises Unavailable if the head answers but the first start fails, as with a wrong option.
+        """
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, self._stop)
         has_ever_joined = False
@@ -71,7 +88,9 @@ class NodeSupervisor:
             if self._is_joined:
                 self._last_remark = ""
                 pause_s = KNOCK_INTERVAL_S
-                self._remark(f"this machine has lost the cluster, and rejoins by itself ({problem})")
+                self._remark(
+                    f"this machine has lost the cluster, and rejoins by itself ({problem})"
+                )
             else:
                 pause_s = min(2 * pause_s, MAX_PAUSE_S)
                 self._remark(f"cannot rejoin yet: {problem}")
@@ -86,7 +105,10 @@ class NodeSupervisor:
     def _wait_for_head(self) -> bool:
         """Return False if a signal came first."""
         while not self._is_stopping and (problem := self._knock()):
-            self._remark(f"waiting for the cluster ({problem}); check that it runs, and that your firewall allows that port")
+            self._remark(
+                f"waiting for the cluster ({problem}); "
+                "check that it runs, and that your firewall allows that port"
+            )
             self._pause(KNOCK_INTERVAL_S)
         return not self._is_stopping
 
@@ -104,9 +126,23 @@ class NodeSupervisor:
         self._is_joined = False
         problem = ""
         ours, theirs = os.pipe()
-        command = [sys.executable, "-P", "-m", __name__, self._order.model_dump_json(), str(theirs), str(os.getpid())]
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            __name__,
+            self._order.model_dump_json(),
+            str(theirs),
+            str(os.getpid()),
+        ]
         # In its own session, or Ctrl-C would also reach Ray's processes.
-        self._child = subprocess.Popen(command, stdin=subprocess.DEVNULL, env=self._environment, pass_fds=[theirs], start_new_session=True)
+        self._child = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            env=self._environment,
+            pass_fds=[theirs],
+            start_new_session=True,
+        )
         os.close(theirs)
         if self._is_stopping:
             self._child.terminate()
@@ -117,7 +153,10 @@ class NodeSupervisor:
                 if self._joined and not problem:
                     self._joined(self._order.head)
         code = self._child.wait()
-        return problem or f"the node ended with exit code {code}; see {self._order.log or 'the output above'}"
+        return (
+            problem
+            or f"the node ended with exit code {code}; see {self._order.log or 'the output above'}"
+        )
 
     def _pause(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds
@@ -136,7 +175,11 @@ class NodeSupervisor:
 
 
 def run_node(
-    machine: MachineOptions, as_json: bool, cluster: str | None = None, port: int = 0, joined: Callable[[], None] = lambda: None
+    machine: MachineOptions,
+    as_json: bool,
+    cluster: str | None = None,
+    port: int = 0,
+    joined: Callable[[], None] = lambda: None,
 ) -> None:
     """Run a node in this process until a signal arrives. See ``network_node.run_ray_node``."""
     stop, runs = threading.Event(), threading.Event()
@@ -152,10 +195,14 @@ def run_node(
         if as_json:
             show.print_json({"cluster": running, **asdict(offer)})
         elif cluster is None:
-            show.print_line(f"cluster: {running}\nOther machines join with: keepstep worker {running}")
+            show.print_line(
+                f"cluster: {running}\nOther machines join with: keepstep worker {running}"
+            )
         else:
             resources = f"{offer.cpus} CPUs, {offer.gpus} GPUs and {offer.memory_gb} GiB"
-            show.print_line(f"this machine has joined {running} as {offer.name}, and offers {resources}")
+            show.print_line(
+                f"this machine has joined {running} as {offer.name}, and offers {resources}"
+            )
         sys.stdout.flush()
 
     def say(text: str) -> None:
@@ -168,7 +215,10 @@ def run_node(
 
 
 def _divert_rays_output(log: Path) -> None:
-    """Send what Ray's libraries and processes print to a file. Our own messages still reach the user."""
+    """Send what Ray's libraries and processes print to a file.
+
+    Our own messages still reach the user.
+    """
     sys.stdout, sys.stderr = (os.fdopen(os.dup(number), "w", buffering=1) for number in (1, 2))
     logging.disable(logging.ERROR)  # Ray's handler writes to sys.stderr
     empty_if_large(log)
@@ -193,4 +243,6 @@ def _run_as_child(order: NodeStartOptions, pipe: int, parent: int) -> None:
 
 
 if __name__ == "__main__":
-    _run_as_child(NodeStartOptions.model_validate_json(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
+    _run_as_child(
+        NodeStartOptions.model_validate_json(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
+    )

@@ -1,7 +1,8 @@
 """A server with local nodes that lasts for one command: `keepstep demo` or `keepstep doctor --gpu`.
 
-Invariant: after an error, Ctrl-C or a timeout, everything that was started is stopped, and the temporary state folder is removed. If
-something cannot be stopped, the folder stays, so that `keepstep down` can stop the rest.
+Invariant: after an error, Ctrl-C or a timeout, everything that was started is stopped, and the
+temporary state folder is removed. If something cannot be stopped, the folder stays, so that
+`keepstep down` can stop the rest.
 """
 
 from __future__ import annotations
@@ -23,7 +24,17 @@ from keepstep.client.discovery import read_stored_token
 KEEPSTEP = (sys.executable, "-P", "-m", "keepstep.cli.main")
 DOWN_S = 120  # a process that hangs in a GPU's driver survives SIGKILL
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-SERVER_SETTINGS = ("SERVER", "TOKEN", "HOST", "DATABASE_URL", "RAY_ADDRESS", "STORAGE", "WEBHOOK_URL", "TLS_CERTIFICATE", "TLS_KEY")
+SERVER_SETTINGS = (
+    "SERVER",
+    "TOKEN",
+    "HOST",
+    "DATABASE_URL",
+    "RAY_ADDRESS",
+    "STORAGE",
+    "WEBHOOK_URL",
+    "TLS_CERTIFICATE",
+    "TLS_KEY",
+)
 
 
 class ServerStartError(Exception):
@@ -57,14 +68,19 @@ def time_limit(seconds: int) -> Iterator[None]:
 
 @contextmanager
 def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
-    """Run `keepstep up` with ``options`` on a free port, and `keepstep down` at the end. Raises NotStarted, NotStopped."""
+    """Run `keepstep up` with ``options`` on a free port, and `keepstep down` at the end.
+
+    Raises NotStarted, NotStopped.
+    """
     for name in SERVER_SETTINGS:  # they may belong to a real server, which we must not touch
         os.environ.pop(f"KEEPSTEP_{name}", None)
     command = [*KEEPSTEP, "up", *options, "--port", "0", "--json", "--state-dir", str(folder)]
     with (folder / "up.log").open("w+") as log:
         # In its own session, so that Ctrl-C reaches only this process, which then shuts down in
         # order.
-        up = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True)
+        up = subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True
+        )
         try:
             assert up.stdout is not None
             line = up.stdout.readline()

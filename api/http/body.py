@@ -1,7 +1,8 @@
-"""Reads request bodies with size and time limits, and validates JSON strictly, with one error for each bad field.
+"""Reads request bodies with size and time limits, and validates JSON strictly, with one error for
+each bad field.
 
-Invariants: a client must keep sending; the cost of a body depends on its size, not on its errors; large bodies are parsed in a thread, so
-that they do not block other requests.
+Invariants: a client must keep sending; the cost of a body depends on its size, not on its errors;
+large bodies are parsed in a thread, so that they do not block other requests.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ Model = TypeVar("Model", bound=BaseModel)
 
 
 def json_body(model: type[Model], required: bool = True) -> Callable[[Request], Awaitable[Model]]:
-    """Return a dependency that reads ``model`` from the body. Unless ``required``, an empty body means all defaults."""
+    """Return a dependency that reads ``model`` from the body.
+
+    Unless ``required``, an empty body means all defaults.
+    """
 
     async def read(request: Request) -> Model:
         body = await read_body(request) or (b"" if required else b"{}")
@@ -56,12 +60,19 @@ def json_body(model: type[Model], required: bool = True) -> Callable[[Request], 
 
 async def parse_json(model: type[Model], body: bytes | bytearray) -> Model:
     """Validate a body without blocking other requests. Raises ApiProblem 422."""
-    return validate_body(model, body) if len(body) < LARGE else await threads.BODIES.ask(validate_body, model, body)
+    return (
+        validate_body(model, body)
+        if len(body) < LARGE
+        else await threads.BODIES.ask(validate_body, model, body)
+    )
 
 
 def validate_body(model: type[Model], body: bytes | bytearray) -> Model:
     if has_more_entries(body, MAX_ENTRIES):  # before validation, which is slowest for invalid input
-        message = f"has too many entries; a body may have {MAX_ENTRIES} in all its lists and mappings together"
+        message = (
+            f"has too many entries; a body may have {MAX_ENTRIES} in all its lists and mappings "
+            "together"
+        )
         raise validation_error([FieldProblem(field="", message=message)])
     try:
         made = model.model_validate_json(body, context=SUBMITTED)
@@ -88,7 +99,9 @@ no_fields = Depends(json_body(NoFields, required=False))
 def request_body(model: type[BaseModel], required: bool = True) -> dict[str, Any]:
     """Return the description of the request body for ``openapi_extra``."""
     schema = {"$ref": f"#/components/schemas/{model.__name__}"}
-    return {"requestBody": {"required": required, "content": {"application/json": {"schema": schema}}}}
+    return {
+        "requestBody": {"required": required, "content": {"application/json": {"schema": schema}}}
+    }
 
 
 async def stream_body(request: Request) -> AsyncIterator[bytes]:
@@ -102,7 +115,10 @@ async def stream_body(request: Request) -> AsyncIterator[bytes]:
             async with asyncio.timeout(STALLED_S - waited_s):
                 chunk = await anext(chunks, None)
         except TimeoutError as error:
-            detail = f"less than {STALLED_BYTES} bytes of the body came within {STALLED_S:g} s; send the request again"
+            detail = (
+                f"less than {STALLED_BYTES} bytes of the body came within {STALLED_S:g} s; "
+                "send the request again"
+            )
             raise HttpError(408, "upload_stalled", detail) from error
         if chunk is None:
             return
@@ -121,7 +137,11 @@ async def read_body(request: Request) -> bytearray:
         reserve_memory(request, len(chunk))
         body += chunk
         if len(body) > MAX_JSON:
-            raise HttpError(413, "body_too_large", f"a body may have {MAX_JSON} bytes; put long text into a file of the bundle")
+            raise HttpError(
+                413,
+                "body_too_large",
+                f"a body may have {MAX_JSON} bytes; put long text into a file of the bundle",
+            )
     return body
 
 
@@ -144,19 +164,34 @@ class _WholeFormParser(MultiPartParser):
 
 
 async def read_form(request: Request, max_files: int) -> FormData:
-    """Read a multipart form. Large files go to disk, without a name. Raises ApiProblem if it is too large, malformed or stalls."""
+    """Read a multipart form.
+
+    Large files go to disk, without a name. Raises ApiProblem if it is too large, malformed or
+    stalls.
+    """
     _, options = parse_options_header(request.headers["content-type"])
     if options.get(b"charset", b"utf-8").lower() not in CHARSETS:
         raise HttpError(400, "refused", "a form must be encoded in UTF-8")
-    parser = _WholeFormParser(request.headers, _form_chunks(request), max_files=max_files, max_fields=MAX_PARTS, max_part_size=MAX_JSON)
+    parser = _WholeFormParser(
+        request.headers,
+        _form_chunks(request),
+        max_files=max_files,
+        max_fields=MAX_PARTS,
+        max_part_size=MAX_JSON,
+    )
     try:
         form = await parser.parse()
     except MultiPartException as error:
-        detail = f"a form may have one archive of code, and {MAX_PARTS} fields of {MAX_JSON} bytes each. {error.message}"
+        detail = (
+            f"a form may have one archive of code, and {MAX_PARTS} fields of {MAX_JSON} bytes "
+            f"each. {error.message}"
+        )
         raise HttpError(400, "refused", detail) from error
     if not parser.has_ended:
         parser.close_files()
-        raise HttpError(400, "refused", "the form ends before its closing boundary; send the request again")
+        raise HttpError(
+            400, "refused", "the form ends before its closing boundary; send the request again"
+        )
     return form
 
 
@@ -167,7 +202,10 @@ async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:
             reserve_memory(request, len(chunk))
         size += len(chunk)
         if size > MAX_PACKED + MAX_JSON:
-            detail = f"the code is larger than {MAX_PACKED // 1024**2} MiB; leave data out and read it from shared storage"
+            detail = (
+                f"the code is larger than {MAX_PACKED // 1024**2} MiB; "
+                "leave data out and read it from shared storage"
+            )
             raise HttpError(413, "bundle_too_large", detail)
         yield chunk
 
@@ -175,4 +213,7 @@ async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:
 def _list_problems(error: ValidationError, model: type[BaseModel]) -> list[FieldProblem]:
     if error.error_count() == 1 and (only := error.errors()[0])["type"] == "json_invalid":
         return [FieldProblem(field="", message=f"not valid JSON in UTF-8: {only['msg']}")]
-    return [FieldProblem(field=problem.field, message=problem.message) for problem in errors.list_field_errors(error, model)]
+    return [
+        FieldProblem(field=problem.field, message=problem.message)
+        for problem in errors.list_field_errors(error, model)
+    ]

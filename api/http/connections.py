@@ -1,8 +1,9 @@
 """Limits the time, memory and file descriptors that client connections can use.
 
-uvicorn only closes connections that are idle after a response. It sets no limit for clients that send no request, send it byte by byte, or
-read nothing. Invariants: the server never waits for a client without a time limit; only idle connections and those without a token are
-closed to make room; file descriptors always remain for the server's own work.
+uvicorn only closes connections that are idle after a response. It sets no limit for clients that
+send no request, send it byte by byte, or read nothing. Invariants: the server never waits for a
+client without a time limit; only idle connections and those without a token are closed to make
+room; file descriptors always remain for the server's own work.
 """
 
 from __future__ import annotations
@@ -44,9 +45,11 @@ IS_ADMIN = "keepstep.is_admin"  # key in the same state
 
 
 def build_uvicorn_config(app: ASGIApp, **options: Any) -> uvicorn.Config:
-    """Return the uvicorn settings for ``app``. Warnings are off, because any client could flood the log with them.
+    """Return the uvicorn settings for ``app``.
 
-    WebSockets are off, because they would escape the limits of ``ClientConnection``."""
+    Warnings are off, because any client could flood the log with them. WebSockets are off, because
+    they would escape the limits of ``ClientConnection``.
+    """
     options.setdefault("http", ClientConnection)
     # By default, uvicorn believes every local client, also a job.
     has_proxy = bool(os.environ.get("FORWARDED_ALLOW_IPS"))
@@ -75,12 +78,19 @@ def trust_connection(scope: Scope, is_admin: bool) -> Iterator[None]:
 def is_small_login(scope: Scope) -> bool:
     """Return whether this is the login form, with an announced length of at most LOGIN_BYTES."""
     headers = dict(scope["headers"])
-    return scope["path"] == LOGIN and b"transfer-encoding" not in headers and int(headers.get(b"content-length", 0)) <= LOGIN_BYTES
+    return (
+        scope["path"] == LOGIN
+        and b"transfer-encoding" not in headers
+        and int(headers.get(b"content-length", 0)) <= LOGIN_BYTES
+    )
 
 
 @cache
 def connection_limit() -> int:
-    """Return the connection limit: a third of the file descriptors. Uploads need a second one, and the server needs the rest."""
+    """Return the connection limit: a third of the file descriptors.
+
+    Uploads need a second one, and the server needs the rest.
+    """
     return min(MOST, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 3)
 
 
@@ -101,7 +111,9 @@ class ClientConnection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         transport.max_size = READ_BYTES  # type: ignore[attr-defined]
-        transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * UNREAD_S)
+        transport.get_extra_info("socket").setsockopt(
+            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * UNREAD_S
+        )
         # Or a small body waits 40 ms for an ACK.
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._wait(REQUEST_S)
@@ -155,8 +167,15 @@ class ClientConnection(H11Protocol):
         self._tcp.abort()
 
     def _make_room(self) -> None:
-        """Close the oldest tenth of the idle and anonymous connections. Closing only one each time would be too slow in a flood."""
-        closable = [each for each in self.connections if isinstance(each, ClientConnection) and not each._keeps_its_place()]
+        """Close the oldest tenth of the idle and anonymous connections.
+
+        Closing only one each time would be too slow in a flood.
+        """
+        closable = [
+            each
+            for each in self.connections
+            if isinstance(each, ClientConnection) and not each._keeps_its_place()
+        ]
         closable.sort(key=lambda each: each._since)
         for each in closable[: len(closable) // 10 + 1]:
             each.give_way()

@@ -1,7 +1,7 @@
 """Turns exceptions into problem+json responses (RFC 9457) with a stable ``code``.
 
-Invariants: ``status`` and ``code`` are enough for a program to decide; 422 has one entry for each bad field; 503 says when to retry;
-unexpected errors reveal no details to the client.
+Invariants: ``status`` and ``code`` are enough for a program to decide; 422 has one entry for each
+bad field; 503 says when to retry; unexpected errors reveal no details to the client.
 """
 
 from __future__ import annotations
@@ -58,7 +58,9 @@ CODES = {401: "not_authenticated", 404: "no_such_route", 405: "method_not_allowe
 class HttpError(Exception):
     """An error response that the HTTP layer itself decides on."""
 
-    def __init__(self, status: int, code: str, detail: str, errors: Sequence[FieldProblem] = ()) -> None:
+    def __init__(
+        self, status: int, code: str, detail: str, errors: Sequence[FieldProblem] = ()
+    ) -> None:
         super().__init__(detail)
         self.status = status
         self.code = code
@@ -76,17 +78,36 @@ def validation_error(errors: Sequence[FieldProblem]) -> HttpError:
 
 
 def problem_response(
-    status: int, code: str, detail: str, errors: Sequence[FieldProblem] = (), headers: Mapping[str, str] | None = None
+    status: int,
+    code: str,
+    detail: str,
+    errors: Sequence[FieldProblem] = (),
+    headers: Mapping[str, str] | None = None,
 ) -> JSONResponse:
-    problem = Problem(type="about:blank", title=TITLES.get(status, "Error"), status=status, code=code, detail=detail, errors=list(errors))
+    problem = Problem(
+        type="about:blank",
+        title=TITLES.get(status, "Error"),
+        status=status,
+        code=code,
+        detail=detail,
+        errors=list(errors),
+    )
     return JSONResponse(problem, status, media_type=MEDIA_TYPE, headers=dict(headers or {}))
 
 
 def error_responses(*statuses: int) -> dict[int | str, dict[str, object]]:
-    """Return the ``responses`` of a route for OpenAPI. Adds 401, 403, 429, 500 and 503, and 408 for routes with a large body (413)."""
+    """Return the ``responses`` of a route for OpenAPI.
+
+    Adds 401, 403, 429, 500 and 503, and 408 for routes with a large body (413).
+    """
     return {
-        status: {"description": TITLES[status], "content": {MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}}
-        for status in sorted({401, 403, 429, 500, 503, *statuses, *([408] if 413 in statuses else [])})
+        status: {
+            "description": TITLES[status],
+            "content": {MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}},
+        }
+        for status in sorted(
+            {401, 403, 429, 500, 503, *statuses, *([408] if 413 in statuses else [])}
+        )
     }
 
 
@@ -120,44 +141,82 @@ def _build_response(request: Request, error: ExpectedError) -> JSONResponse:
         case HttpError():
             return problem_response(error.status, error.code, error.detail, error.errors)
         case HTTPException():
-            return problem_response(error.status_code, CODES.get(error.status_code, "refused"), str(error.detail), headers=error.headers)
+            return problem_response(
+                error.status_code,
+                CODES.get(error.status_code, "refused"),
+                str(error.detail),
+                headers=error.headers,
+            )
         case RequestValidationError():
             return _build_response(request, validation_error(_bad_parameters(request, error)))
         case ClientDisconnect():  # the client is gone, and the server did not fail
-            return problem_response(400, "refused", "the client disconnected before it had sent the whole body")
+            return problem_response(
+                400, "refused", "the client disconnected before it had sent the whole body"
+            )
         case InvalidSpecError():
             return _build_response(
-                request, validation_error([FieldProblem(field=each.field, message=each.message) for each in error.problems])
+                request,
+                validation_error(
+                    [
+                        FieldProblem(field=each.field, message=each.message)
+                        for each in error.problems
+                    ]
+                ),
             )
         case BadCursorError():
-            return _build_response(request, validation_error([FieldProblem(field="cursor", message=str(error))]))
+            return _build_response(
+                request, validation_error([FieldProblem(field="cursor", message=str(error))])
+            )
         case BundleTooLargeError():
             return problem_response(413, "bundle_too_large", str(error))
         case BadBundleError():
-            return problem_response(422, "bad_bundle", str(error), [FieldProblem(field="bundle", message=str(error))])
+            return problem_response(
+                422, "bad_bundle", str(error), [FieldProblem(field="bundle", message=str(error))]
+            )
         case NotFoundError():
             return problem_response(404, error.code, str(error))
         case ForbiddenError():
             return problem_response(403, "forbidden", str(error))
         case RefusedError(field=str(field)):
-            return problem_response(422, error.code, str(error), [FieldProblem(field=field, message=error.message)])
+            return problem_response(
+                422, error.code, str(error), [FieldProblem(field=field, message=error.message)]
+            )
         case RefusedError():
             return problem_response(409, error.code, str(error))
         case KeyReusedError():
             return problem_response(409, "idempotency_key_reused", str(error))
         case VersionConflictError():
-            return problem_response(409, "changed_meanwhile", "the job changed while this was being saved; send the request again")
+            return problem_response(
+                409,
+                "changed_meanwhile",
+                "the job changed while this was being saved; send the request again",
+            )
         case Unavailable():
-            return problem_response(503, "unavailable", f"{error}; try again", headers={"Retry-After": str(RETRY_AFTER_S)})
+            return problem_response(
+                503,
+                "unavailable",
+                f"{error}; try again",
+                headers={"Retry-After": str(RETRY_AFTER_S)},
+            )
         case UnreadableRecordError():
             log.error("%s", error, exc_info=error, extra={"job": error.job_id})
-            return problem_response(500, "record_unreadable", f"{error}; see the server's log for the reason. Other jobs are not affected")
+            return problem_response(
+                500,
+                "record_unreadable",
+                f"{error}; see the server's log for the reason. Other jobs are not affected",
+            )
 
 
 def _bad_parameters(request: Request, error: RequestValidationError) -> list[FieldProblem]:
-    """Return the first problem of each parameter. Its description in the route says what is allowed."""
+    """Return the first problem of each parameter.
+
+    Its description in the route says what is allowed.
+    """
     taken = request.scope["route"].dependant
-    allowed = {field.alias: field.field_info.description for field in (*taken.path_params, *taken.query_params, *taken.header_params)}
+    allowed = {
+        field.alias: field.field_info.description
+        for field in (*taken.path_params, *taken.query_params, *taken.header_params)
+    }
     found: dict[str, str] = {}
     for item in error.errors():
         field = str(item["loc"][1])
@@ -167,10 +226,17 @@ def _bad_parameters(request: Request, error: RequestValidationError) -> list[Fie
 
 async def _handle_unexpected(request: Request, error: Exception) -> JSONResponse:
     log.error("%s %s failed", request.method, request.url.path, exc_info=error)
-    return problem_response(500, "internal_error", "the server could not answer because of an internal error; its log has the cause")
+    return problem_response(
+        500,
+        "internal_error",
+        "the server could not answer because of an internal error; its log has the cause",
+    )
 
 
-HANDLERS: dict[type[Exception], Any] = {**dict.fromkeys(get_args(ExpectedError), _handle_expected), Exception: _handle_unexpected}
+HANDLERS: dict[type[Exception], Any] = {
+    **dict.fromkeys(get_args(ExpectedError), _handle_expected),
+    Exception: _handle_unexpected,
+}
 
 
 def install_error_handlers(app: FastAPI) -> None:

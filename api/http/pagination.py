@@ -17,12 +17,21 @@ class Page(BaseModel, Generic[Item]):
     """One page of a list."""
 
     items: list[Item]
-    next_cursor: str | None = Field(None, description="Pass this as `cursor` to get the next page. null on the last page.")
+    next_cursor: str | None = Field(
+        None, description="Pass this as `cursor` to get the next page. null on the last page."
+    )
 
 
-def paginate(items: Sequence[Item], limit: int, cursor: str | None) -> tuple[Sequence[Item], str | None]:
-    """Return a page of a list in memory, and the next cursor, which is an index. Raises ApiProblem 422 for an invalid cursor."""
+def paginate(
+    items: Sequence[Item], limit: int, cursor: str | None
+) -> tuple[Sequence[Item], str | None]:
+    """Return a page of a list in memory, and the next cursor, which is an index.
+
+    Raises ApiProblem 422 for an invalid cursor.
+    """
     if cursor is not None and not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
-        raise validation_error([FieldProblem(field="cursor", message="must be `next_cursor` from a page of this list")])
+        raise validation_error(
+            [FieldProblem(field="cursor", message="must be `next_cursor` from a page of this list")]
+        )
     start = int(cursor or 0)
     return items[start : start + limit], str(start + limit) if start + limit < len(items) else None

@@ -1,4 +1,7 @@
-"""Limits each user's open connections, memory and refused changes. Admins are exempt. Each server process counts on its own."""
+"""Limits each user's open connections, memory and refused changes.
+
+Admins are exempt. Each server process counts on its own.
+"""
 
 from __future__ import annotations
 
@@ -24,24 +27,37 @@ RESERVE = "keepstep.reserve"  # key in a request's scope
 
 
 class ConnectionLimiter:
-    """Counts the connections on which a user is being answered. Idle ones do not count, because they give way to new ones."""
+    """Counts the connections on which a user is being answered.
+
+    Idle ones do not count, because they give way to new ones.
+    """
 
     def __init__(self) -> None:
         self._open: Counter[str] = Counter()
 
     @contextmanager
     def admit(self, principal: Principal, limit: int) -> Iterator[None]:
-        """Count a connection until the block ends. Raises ApiProblem 429, or Unavailable if the server is nearly full."""
+        """Count a connection until the block ends.
+
+        Raises ApiProblem 429, or Unavailable if the server is nearly full.
+        """
         if principal.is_admin:
             yield
             return
         user = principal.user
         if self._open[user] >= limit:
             remedy = "close some, or ask an admin to raise the setting user_connections"
-            raise HttpError(429, "too_many_connections", f"user {user} has {limit} open requests and streams, which is the limit; {remedy}")
+            raise HttpError(
+                429,
+                "too_many_connections",
+                f"user {user} has {limit} open requests and streams, which is the limit; {remedy}",
+            )
         free = int(connections.connection_limit() * USERS_SHARE) - self._open.total()
         if self._open[user] >= free:  # so the last ones go to the users who have the fewest
-            raise Unavailable(f"server: it has too many open requests and streams, and {self._open[user]} of them are yours")
+            raise Unavailable(
+                "server: it has too many open requests and streams, "
+                f"and {self._open[user]} of them are yours"
+            )
         self._open[user] += 1
         try:
             yield
@@ -50,7 +66,10 @@ class ConnectionLimiter:
 
 
 class MemoryLimiter:
-    """Counts the bytes that a user's requests hold while they wait for the client. Thread pools limit the rest."""
+    """Counts the bytes that a user's requests hold while they wait for the client.
+
+    Thread pools limit the rest.
+    """
 
     def __init__(self) -> None:
         self._held: Counter[str] = Counter()
@@ -64,7 +83,10 @@ class MemoryLimiter:
         def reserve(size: int) -> None:
             nonlocal reserved
             if self._held[user] + size > USER_MEMORY and not principal.is_admin:
-                problem = f"the open uploads and downloads of user {user} may hold {USER_MEMORY >> 20} MiB of its memory"
+                problem = (
+                    f"the open uploads and downloads of user {user} may hold {USER_MEMORY >> 20} "
+                    "MiB of its memory"
+                )
                 raise Unavailable(f"server: {problem}; run fewer at once")
             self._held[user] += size
             reserved += size
@@ -76,7 +98,10 @@ class MemoryLimiter:
 
 
 def reserve_memory(request: Request, size: int) -> None:
-    """Count ``size`` bytes for the user until the request is answered. Call it in the event loop. Raises Unavailable."""
+    """Count ``size`` bytes for the user until the request is answered.
+
+    Call it in the event loop. Raises Unavailable.
+    """
     if RESERVE in request.scope:  # the login has no user
         request.scope[RESERVE](size)
 
@@ -101,5 +126,12 @@ class RefusalCounter:
 
 
 def refusal_limit_error(principal: Principal) -> HttpError:
-    problem = f"{MAX_REFUSALS} such requests of user {principal.user} were refused within {WINDOW_S:g} s, which is the limit"
-    return HttpError(429, "too_many_refusals", f"{problem}; correct their errors, and try again in {WINDOW_S:g} s")
+    problem = (
+        f"{MAX_REFUSALS} such requests of user {principal.user} were refused within {WINDOW_S:g} "
+        "s, which is the limit"
+    )
+    return HttpError(
+        429,
+        "too_many_refusals",
+        f"{problem}; correct their errors, and try again in {WINDOW_S:g} s",
+    )

@@ -1,4 +1,7 @@
-"""Limits what browsers do with our responses. That includes the REST API, because a browser with a session can open a log there."""
+"""Limits what browsers do with our responses.
+
+That includes the REST API, because a browser with a session can open a log there.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 HEADERS = {
     "Content-Security-Policy": (
-        "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src 'self'; form-action 'self'; "
-        "base-uri 'none'; frame-ancestors 'none'"
+        "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; "
+        "img-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
     ),
     "X-Content-Type-Options": "nosniff",  # a log is never a page or a script
     "Cross-Origin-Resource-Policy": "same-origin",
@@ -27,7 +30,10 @@ class SecurityHeaders:
         async def with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 present = dict(message["headers"])
-                message["headers"] = [*message["headers"], *(header for header in _ENCODED if header[0] not in present)]
+                message["headers"] = [
+                    *message["headers"],
+                    *(header for header in _ENCODED if header[0] not in present),
+                ]
             await send(message)
 
         await self._app(scope, receive, with_headers)

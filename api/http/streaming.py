@@ -1,7 +1,7 @@
 """Streaming responses: logs, histories, checkpoints.
 
-Clients can always detect an incomplete response. Event streams finish with an ``end`` event; without one, the client reconnects. Other
-responses break off.
+Clients can always detect an incomplete response. Event streams finish with an ``end`` event;
+without one, the client reconnects. Other responses break off.
 """
 
 from __future__ import annotations
@@ -41,8 +41,14 @@ class GuardedStreamResponse(StreamingResponse):
 
 
 def format_sse_event(kind: str, data: object, ident: object = None) -> str:
-    """Format a server-sent event. json.dumps escapes characters that clients may take for line ends, such as U+2028."""
-    return f"event: {kind}\n" + ("" if ident is None else f"id: {ident}\n") + f"data: {json.dumps(data)}\n\n"
+    """Format a server-sent event. json.dumps escapes characters that clients may take for line
+    ends, such as U+2028.
+    """
+    return (
+        f"event: {kind}\n"
+        + ("" if ident is None else f"id: {ident}\n")
+        + f"data: {json.dumps(data)}\n\n"
+    )
 
 
 def sse_response(source: AsyncGenerator[bytes]) -> GuardedStreamResponse:

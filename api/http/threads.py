@@ -1,7 +1,8 @@
 """Thread pools that keep requests of one kind from delaying the others.
 
-Invariants: every caller gets an answer or an error in time; calls that hang block only their own pool; a call that cannot start in time
-never runs; admins never wait for a thread that another user holds.
+Invariants: every caller gets an answer or an error in time; calls that hang block only their own
+pool; a call that cannot start in time never runs; admins never wait for a thread that another user
+holds.
 Logs and metrics have one pool per storage, because jobs may choose their own storage.
 """
 
@@ -58,19 +59,29 @@ class RequestPool:
         return self._reserved if _FOR_ADMIN.get() else self._shared
 
     async def ask(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
-        """Run ``call`` in a thread. Raises Unavailable if it fails with an OSError or takes longer than ``ANSWER_S``."""
+        """Run ``call`` in a thread.
+
+        Raises Unavailable if it fails with an OSError or takes longer than ``ANSWER_S``.
+        """
         return await self.within(ANSWER_S, partial(call, *args, **options))
 
     async def within(self, limit_s: float, call: Callable[[], T]) -> T:
         """Like ``ask``, with another time limit in seconds."""
         try:
             async with asyncio.timeout(limit_s):
-                return await asyncio.get_running_loop().run_in_executor(self._pool, copy_context().run, self._run, call)
+                return await asyncio.get_running_loop().run_in_executor(
+                    self._pool, copy_context().run, self._run, call
+                )
         except (OSError, ImportError) as error:  # ImportError: the storage driver is not installed
-            raise Unavailable(f"{self._what}: {str(error) or f'no answer within {limit_s:g} s'}") from error
+            raise Unavailable(
+                f"{self._what}: {str(error) or f'no answer within {limit_s:g} s'}"
+            ) from error
 
     async def each(self, items: Generator[T]) -> AsyncGenerator[T]:
-        """Yield ``items``, producing each in a thread. A slow consumer blocks no thread. Raises as ``ask``."""
+        """Yield ``items``, producing each in a thread.
+
+        A slow consumer blocks no thread. Raises as ``ask``.
+        """
         end = object()
         try:
             while (item := await self.ask(next, items, end)) is not end:
@@ -79,28 +90,42 @@ class RequestPool:
             self._pool.submit(_close, items)
 
     async def run(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
-        """Run ``call`` in a thread without a time limit. Raises Unavailable if it cannot start within ``ANSWER_S``."""
+        """Run ``call`` in a thread without a time limit.
+
+        Raises Unavailable if it cannot start within ``ANSWER_S``.
+        """
         future = self._pool.submit(copy_context().run, self._run, partial(call, *args, **options))
         waiting = asyncio.wrap_future(future)
         try:
             done, _ = await asyncio.wait([waiting], timeout=ANSWER_S)
             if not done and future.cancel():
-                raise Unavailable(f"server: it was busy with other requests of this kind for {ANSWER_S:g} s")
+                raise Unavailable(
+                    f"server: it was busy with other requests of this kind for {ANSWER_S:g} s"
+                )
             return await waiting
         finally:
             # And with it ``future``; asyncio would log an error that nothing retrieves.
             waiting.cancel()
 
     def _run(self, call: Callable[[], T]) -> T:
-        """Run ``call``. As a method, this keeps the pool alive while a call hangs. Otherwise the next request would create new threads."""
+        """Run ``call``.
+
+        As a method, this keeps the pool alive while a call hangs. Otherwise the next request would
+        create new threads.
+        """
         return call()
 
 
 class PooledRoute(APIRoute):
-    """A route whose endpoint has its own threads, unless it is async. So requests only wait for others of the same kind."""
+    """A route whose endpoint has its own threads, unless it is async.
+
+    So requests only wait for others of the same kind.
+    """
 
     def __init__(self, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
-        super().__init__(path, endpoint if iscoroutinefunction(endpoint) else _in_threads(endpoint), **options)
+        super().__init__(
+            path, endpoint if iscoroutinefunction(endpoint) else _in_threads(endpoint), **options
+        )
 
 
 def _in_threads(endpoint: Callable[..., T]) -> Callable[..., Awaitable[T | Response]]:
@@ -109,7 +134,11 @@ def _in_threads(endpoint: Callable[..., T]) -> Callable[..., Awaitable[T | Respo
     def call(**arguments: Any) -> T | Response:
         # Serialize pages here, because FastAPI would do it in the event loop.
         answer = endpoint(**arguments)
-        return Response(answer.model_dump_json(by_alias=True), media_type="application/json") if isinstance(answer, Page) else answer
+        return (
+            Response(answer.model_dump_json(by_alias=True), media_type="application/json")
+            if isinstance(answer, Page)
+            else answer
+        )
 
     @wraps(endpoint)
     async def run(**arguments: Any) -> T | Response:

@@ -1,8 +1,11 @@
-"""The server's side: issues join tokens, checks the machines that bring one, and gives them Ray's token.
+"""The server's side: issues join tokens, checks the machines that bring one, and gives them Ray's
+token.
 
-- A join token has no principal, so no other route accepts it. It ends with the admin's token that has created it.
+- A join token has no principal, so no other route accepts it. It ends with the admin's token that
+  has created it.
 - Ray's token leaves only over TLS, and only after the audit log has an entry.
-- It goes only to someone who can write in the storage, because jobs may see a join token in a command line.
+- It goes only to someone who can write in the storage, because jobs may see a join token in a
+  command line.
 - The server connects only to the address from which the request came, and sends nothing there.
 """
 
@@ -35,9 +38,18 @@ from orchestrator.settings import ServerSettings, access_token
 from workers.health import admission, storage_proof
 from workers.health.admission import AdmissionError, run_check
 
-ON_LOOPBACK = "this cluster is closed to other machines; stop the server, and run `keepstep up --host ADDRESS` with its machine's address"
-EXTERNAL = "this server uses an existing Ray cluster; add machines with the tool that has started it, or with `keepstep worker`"
-WITHOUT_TLS = "the cluster's secret needs TLS; run `keepstep up --host ADDRESS`, and connect to it without a proxy"
+ON_LOOPBACK = (
+    "this cluster is closed to other machines; "
+    "stop the server, and run `keepstep up --host ADDRESS` with its machine's address"
+)
+EXTERNAL = (
+    "this server uses an existing Ray cluster; "
+    "add machines with the tool that has started it, or with `keepstep worker`"
+)
+WITHOUT_TLS = (
+    "the cluster's secret needs TLS; run `keepstep up --host ADDRESS`, "
+    "and connect to it without a proxy"
+)
 PROBE_PORTS_S = 60.0  # they stay open this long after the latest request
 THREADS = threads.RequestPool("join", 16, "server")
 
@@ -52,8 +64,15 @@ def read_pin(certificate: Path) -> str:
 
 def make_invitation(url: str, token: JoinToken, as_service: bool) -> Invitation:
     """``as_service``: the server is one, so its nodes should be too."""
-    command = shlex.join(["keepstep", "join", url, "--token", token.text, *["--service"] * as_service])
-    return {"command": command, "url": url, "token": token.text, "expires_at": format_utc(token.expires_at)}
+    command = shlex.join(
+        ["keepstep", "join", url, "--token", token.text, *["--service"] * as_service]
+    )
+    return {
+        "command": command,
+        "url": url,
+        "token": token.text,
+        "expires_at": format_utc(token.expires_at),
+    }
 
 
 class JoinGate:
@@ -82,14 +101,18 @@ class JoinGate:
     def require_open(self, scheme: str = "https") -> None:
         """Raise Refused unless machines can join."""
         if self._settings.cluster_host is None:
-            raise RefusedError("cannot_join", EXTERNAL if self._settings.ray_address else ON_LOOPBACK)
+            raise RefusedError(
+                "cannot_join", EXTERNAL if self._settings.ray_address else ON_LOOPBACK
+            )
         if not self._pin or scheme != "https":
             raise RefusedError("cannot_join", WITHOUT_TLS)
 
     def invite(self, lifetime_s: float = LIFETIME_S, issuer: str = "") -> Invitation:
         """``issuer``: see JoinToken. Raises Refused."""
         self.require_open()
-        token = JoinToken(self._pin, int(self._control.clock.now() + lifetime_s), issuer).sign(self._server_token)
+        token = JoinToken(self._pin, int(self._control.clock.now() + lifetime_s), issuer).sign(
+            self._server_token
+        )
         return make_invitation(self._url, token, self._as_service)
 
     async def find_issuer(self, text: str) -> Principal:
@@ -99,9 +122,15 @@ class JoinGate:
             raise JoinTokenError("the join token is wrong")
         if token.expires_at <= self._control.clock.now():
             raise JoinTokenError(f"the join token expired at {format_utc(token.expires_at)}")
-        issuer = await THREADS.ask(self._control.users.by_token_id, token.issuer) if token.issuer else first_admin(FIRST_ADMIN)
+        issuer = (
+            await THREADS.ask(self._control.users.by_token_id, token.issuer)
+            if token.issuer
+            else first_admin(FIRST_ADMIN)
+        )
         if issuer is None or not issuer.is_admin:
-            raise JoinTokenError("the join token has ended with the rights of the admin who created it")
+            raise JoinTokenError(
+                "the join token has ended with the rights of the admin who created it"
+            )
         return issuer
 
     async def describe(self) -> messages.ServerFacts:
@@ -109,18 +138,38 @@ class JoinGate:
         head = (await THREADS.ask(self._running_cluster)).address
         versions = await THREADS.ask(admission.local_versions)
         ports = self._probe_ports.open(split_address(head)[0])
-        return messages.ServerFacts(versions=versions, head=head, ports=ports, storage=self._settings.storage, time=time.time())
+        return messages.ServerFacts(
+            versions=versions,
+            head=head,
+            ports=ports,
+            storage=self._settings.storage,
+            time=time.time(),
+        )
 
     def respond(self, challenge: messages.StorageChallenge) -> messages.StorageResponse:
-        return messages.StorageResponse(problem=storage_proof.respond(self._settings.storage, challenge.nonce))
+        return messages.StorageResponse(
+            problem=storage_proof.respond(self._settings.storage, challenge.nonce)
+        )
 
-    def decide(self, asked: messages.JoinRequest, caller: str, issuer: Principal) -> messages.JoinVerdict:
-        """Run the server's checks, and record the outcome. ``caller``: the address from which the request came. Raises Unavailable."""
+    def decide(
+        self, asked: messages.JoinRequest, caller: str, issuer: Principal
+    ) -> messages.JoinVerdict:
+        """Run the server's checks, and record the outcome.
+
+        ``caller``: the address from which the request came. Raises Unavailable.
+        """
         cluster = self._running_cluster()
         nodes = [view.record.seen for view in self._control.nodes.nodes()]
-        findings = [run_check("ports", _check_way_back, asked, caller), run_check("name", _check_is_new, asked, nodes)]
+        findings = [
+            run_check("ports", _check_way_back, asked, caller),
+            run_check("name", _check_is_new, asked, nodes),
+        ]
         if not asked.failed_checks:
-            findings.append(run_check("storage", storage_proof.check_pledge, self._settings.storage, asked.pledge))
+            findings.append(
+                run_check(
+                    "storage", storage_proof.check_pledge, self._settings.storage, asked.pledge
+                )
+            )
         problems = [finding for finding in findings if not finding.ok]
         failed = sorted({*asked.failed_checks, *(finding.name for finding in problems)})
         entry = AuditRecord(
@@ -153,8 +202,14 @@ def get_join_gate(request: Request) -> JoinGate:
 
 def _check_way_back(asked: messages.JoinRequest, caller: str) -> str:
     if asked.address != caller:
-        remedy = "connect both to one network or VPN without NAT, and name this machine's address there with --address"
-        raise AdmissionError(f"this machine has the address {asked.address}, but the server sees it as {caller}", remedy)
+        remedy = (
+            "connect both to one network or VPN without NAT, "
+            "and name this machine's address there with --address"
+        )
+        raise AdmissionError(
+            f"this machine has the address {asked.address}, but the server sees it as {caller}",
+            remedy,
+        )
     return admission.check_ports(caller, asked.ports, "the server")
 
 
@@ -162,15 +217,24 @@ def _check_is_new(asked: messages.JoinRequest, nodes: Sequence[Node]) -> str:
     living = [node for node in nodes if node.state is NodeState.READY]
     twin = next((node for node in living if node.address == asked.address), None)
     if twin:
-        raise AdmissionError(f"this machine is in the cluster already, as node {twin.name}", "stop its `keepstep join` first")
+        raise AdmissionError(
+            f"this machine is in the cluster already, as node {twin.name}",
+            "stop its `keepstep join` first",
+        )
     namesake = next((node for node in living if node.name == asked.name), None)
     if namesake:
-        raise AdmissionError(f"the machine at {namesake.address} already has the name {asked.name}", "choose another with --name")
+        raise AdmissionError(
+            f"the machine at {namesake.address} already has the name {asked.name}",
+            "choose another with --name",
+        )
     return "the name is free"
 
 
 class _ProbePorts:
-    """Random ports with which machines test the firewall. All machines share them. Use this in the event loop."""
+    """Random ports with which machines test the firewall.
+
+    All machines share them. Use this in the event loop.
+    """
 
     def __init__(self) -> None:
         self._listeners = ExitStack()

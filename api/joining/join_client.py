@@ -1,4 +1,7 @@
-"""The joining machine's side: runs all checks, and gets Ray's token if they pass. This leaves nothing on the machine."""
+"""The joining machine's side: runs all checks, and gets Ray's token if they pass.
+
+This leaves nothing on the machine.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +23,23 @@ from workers.system.ray_tls import list_local_hosts
 
 
 def request_membership(url: str, token: str, machine: MachineOptions) -> StoredMembership:
-    """Return this machine's membership. Raises SettingsError with a line for each failed check, and as ``PinnedServer``."""
+    """Return this machine's membership.
+
+    Raises SettingsError with a line for each failed check, and as ``PinnedServer``.
+    """
     server = PinnedServer(url, token)
     sent_at = time.time()
     facts = server.ask(messages.FACTS, None, messages.ServerFacts)
     clock = run_check("clock", admission.check_clock, sent_at, facts.time, time.time())
     if split_address(facts.head)[0] in list_local_hosts():
-        raise SettingsError("this machine runs the server, so it is in the cluster already; run this line on the other machines")
+        raise SettingsError(
+            "this machine runs the server, so it is in the cluster already; "
+            "run this line on the other machines"
+        )
 
-    failed = [finding for finding in (*_check_machine(server, facts, machine), clock) if not finding.ok]
+    failed = [
+        finding for finding in (*_check_machine(server, facts, machine), clock) if not finding.ok
+    ]
     # Stored, because a cloud may rename the host with each new address.
     name = machine.name or machine_name()
     try:
@@ -36,20 +47,37 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
         pledging = nullcontext("") if failed else storage_proof.leave_pledge(facts.storage)
         with admission.listen_on_test_ports(address) as ports, pledging as pledge:
             checks = [finding.name for finding in failed]
-            request = messages.JoinRequest(name=name, address=address, ports=ports, failed_checks=checks, pledge=pledge)
+            request = messages.JoinRequest(
+                name=name, address=address, ports=ports, failed_checks=checks, pledge=pledge
+            )
             verdict = server.ask(messages.JOIN, request, messages.JoinVerdict, source=address)
     except AdmissionError as problem:
-        verdict = messages.JoinVerdict(problems=[f"address: {problem}; {problem.remedy}"], ray_token=None)
+        verdict = messages.JoinVerdict(
+            problems=[f"address: {problem}; {problem.remedy}"], ray_token=None
+        )
     except storage_proof.StorageUnusable as error:
-        raise SettingsError(f"storage: {facts.storage} has stopped working here ({error}); fix that, and try again") from None
+        raise SettingsError(
+            f"storage: {facts.storage} has stopped working here ({error}); fix that, and try again"
+        ) from None
     if verdict.ray_token is None:
-        raise SettingsError(*(f"{finding.name}: {finding.sentence}" for finding in failed), *verdict.problems)
-    return StoredMembership(head=facts.head, ray_token=verdict.ray_token, storage=facts.storage, machine=replace(machine, name=name))
+        raise SettingsError(
+            *(f"{finding.name}: {finding.sentence}" for finding in failed), *verdict.problems
+        )
+    return StoredMembership(
+        head=facts.head,
+        ray_token=verdict.ray_token,
+        storage=facts.storage,
+        machine=replace(machine, name=name),
+    )
 
 
-def _check_machine(server: PinnedServer, facts: messages.ServerFacts, machine: MachineOptions) -> list[Finding]:
+def _check_machine(
+    server: PinnedServer, facts: messages.ServerFacts, machine: MachineOptions
+) -> list[Finding]:
     def ask_server(nonce: str) -> str | None:
-        return server.ask(messages.STORAGE, messages.StorageChallenge(nonce=nonce), messages.StorageResponse).problem
+        return server.ask(
+            messages.STORAGE, messages.StorageChallenge(nonce=nonce), messages.StorageResponse
+        ).problem
 
     host, port = split_address(facts.head)
     return [
@@ -63,13 +91,22 @@ def _check_machine(server: PinnedServer, facts: messages.ServerFacts, machine: M
 
 
 def _find_own_address(head: str, chosen: str | None) -> str:
-    """Return the address from which this machine reaches the head. That sends no packet. Raises Problem."""
+    """Return the address from which this machine reaches the head.
+
+    That sends no packet. Raises Problem.
+    """
     host, port = split_address(head)
     try:
-        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        with socket.socket(
+            socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM
+        ) as probe:
             probe.bind((chosen or "", 0))
             probe.connect((host, port))
             return str(probe.getsockname()[0])
     except OSError as error:
-        problem = f"this machine cannot reach {host} from {chosen or 'any address'} ({error.strerror})"
-        raise AdmissionError(problem, "name its address in the server's network with --address") from None
+        problem = (
+            f"this machine cannot reach {host} from {chosen or 'any address'} ({error.strerror})"
+        )
+        raise AdmissionError(
+            problem, "name its address in the server's network with --address"
+        ) from None

@@ -1,4 +1,7 @@
-"""What a machine remembers after it has joined. That includes Ray's token, so only its owner can read the file."""
+"""What a machine remembers after it has joined.
+
+That includes Ray's token, so only its owner can read the file.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,10 @@ LOCK = "node.lock"
 
 
 class StoredMembership(BaseModel):
-    """``head``: Ray's host:port. ``storage``: the cluster's folder or URL. ``machine``: the options of `keepstep join`."""
+    """``head``: Ray's host:port.
+
+    ``storage``: the cluster's folder or URL. ``machine``: the options of `keepstep join`.
+    """
 
     head: str
     ray_token: str = Field(repr=False)
@@ -49,13 +55,19 @@ def load_membership(state_dir: Path) -> StoredMembership:
     try:
         member = StoredMembership.model_validate_json((state_dir / FILE).read_bytes())
     except FileNotFoundError:
-        raise SettingsError(f"this machine has not joined a cluster with the state folder {state_dir}; {GET_A_NEW_LINE}") from None
+        raise SettingsError(
+            f"this machine has not joined a cluster with the state folder {state_dir}; "
+            f"{GET_A_NEW_LINE}"
+        ) from None
     except ValidationError:  # its text would show the token
-        raise SettingsError(f"{state_dir / FILE} is damaged, so this machine must join again; {GET_A_NEW_LINE}") from None
+        raise SettingsError(
+            f"{state_dir / FILE} is damaged, so this machine must join again; {GET_A_NEW_LINE}"
+        ) from None
     if member.host_name != socket.gethostname() and member.machine_id != read_machine_id():
         raise SettingsError(
-            f"{state_dir / FILE} belongs to the machine {member.host_name}. This one must join by itself, "
-            f"with its own --state-dir if they share that folder; {GET_A_NEW_LINE}"
+            f"{state_dir / FILE} belongs to the machine {member.host_name}. "
+            "This one must join by itself, with its own --state-dir if they share that folder; "
+            f"{GET_A_NEW_LINE}"
         )
     return member
 
@@ -67,7 +79,9 @@ def hold_node_lock(state_dir: Path) -> Iterator[None]:
     with lock_file(state_dir / LOCK) as locked:
         if not locked:
             remedy = "stop it first, or choose another --state-dir if it runs on another machine"
-            raise SettingsError(f"`keepstep join` already runs with the state folder {state_dir}; {remedy}")
+            raise SettingsError(
+                f"`keepstep join` already runs with the state folder {state_dir}; {remedy}"
+            )
         yield
 
 

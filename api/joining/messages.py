@@ -17,7 +17,10 @@ ShortText = Annotated[str, Field(max_length=255), Visible]
 
 
 class ServerFacts(BaseModel):
-    """``head``: Ray's host:port. ``ports``: random ones, at which that host listens for a while. ``time``: Unix seconds."""
+    """``head``: Ray's host:port.
+
+    ``ports``: random ones, at which that host listens for a while. ``time``: Unix seconds.
+    """
 
     versions: dict[str, str]
     head: str
@@ -35,9 +38,12 @@ class StorageResponse(BaseModel):
 
 
 class JoinRequest(BaseModel):
-    """``ports``: where the machine listens at ``address``. ``failed_checks``: the names of those that it has run itself.
+    """``ports``: where the machine listens at ``address``.
 
-    ``pledge``: from ``storage_proof.leave_pledge``; empty if a check has failed."""
+    ``failed_checks``: the names of those that it has run itself.
+
+    ``pledge``: from ``storage_proof.leave_pledge``; empty if a check has failed.
+    """
 
     name: ShortText
     address: ShortText
@@ -47,7 +53,10 @@ class JoinRequest(BaseModel):
 
 
 class JoinVerdict(BaseModel):
-    """``problems``: those that the server has found. ``ray_token``: None if a check has failed on either side."""
+    """``problems``: those that the server has found.
+
+    ``ray_token``: None if a check has failed on either side.
+    """
 
     problems: list[str]
     ray_token: str | None = Field(repr=False)

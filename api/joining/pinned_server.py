@@ -1,4 +1,7 @@
-"""Sends a join token only over a connection whose key the token pins. ``http.client`` uses no proxy, and follows no redirect."""
+"""Sends a join token only over a connection whose key the token pins.
+
+``http.client`` uses no proxy, and follows no redirect.
+"""
 
 from __future__ import annotations
 
@@ -26,48 +29,89 @@ class _PinnedConnection(HTTPSConnection):
         context.check_hostname = False
         # The handshake still proves that the peer holds the key.
         context.verify_mode = ssl.CERT_NONE
-        super().__init__(host, port, timeout=CONNECT_S, source_address=(source, 0) if source else None, context=context)
+        super().__init__(
+            host,
+            port,
+            timeout=CONNECT_S,
+            source_address=(source, 0) if source else None,
+            context=context,
+        )
         self._pin = pin
 
     def connect(self) -> None:
         super().connect()
         certificate = x509.load_der_x509_certificate(self.sock.getpeercert(binary_form=True) or b"")
         if compute_pin(certificate) != self._pin:
-            problem = f"the certificate of {self.host} does not match the token, so the token was not sent"
+            problem = (
+                f"the certificate of {self.host} does not match the token, "
+                "so the token was not sent"
+            )
             raise BadInput(f"--token: {problem}; connect without a proxy, or {GET_A_NEW_LINE}")
         self.sock.settimeout(ANSWER_S)
 
 
 class PinnedServer:
-    """The server of a join line. Raises BadInput, which repeats neither argument, because they may have been swapped."""
+    """The server of a join line.
+
+    Raises BadInput, which repeats neither argument, because they may have been swapped.
+    """
 
     def __init__(self, url: str, token: str) -> None:
         self._host, self._port = _split_url(url)
         parsed = parse_token(token)
         if parsed is None:
-            raise BadInput(f"--token: {'is cut off, or is not a join token' if token else 'is missing'}; {GET_A_NEW_LINE}")
+            raise BadInput(
+                f"--token: {'is cut off, or is not a join token' if token else 'is missing'}; "
+                f"{GET_A_NEW_LINE}"
+            )
         self._token = parsed
 
-    def ask(self, path: str, body: BaseModel | None, answer_type: type[Answer], source: str | None = None) -> Answer:
-        """Post a request, from the address ``source`` if there is one. Raises ApiError, BadInput, ServerDown."""
+    def ask(
+        self,
+        path: str,
+        body: BaseModel | None,
+        answer_type: type[Answer],
+        source: str | None = None,
+    ) -> Answer:
+        """Post a request, from the address ``source`` if there is one.
+
+        Raises ApiError, BadInput, ServerDown.
+        """
         place = f"port {self._port} of {self._host}"
-        headers = {"Authorization": f"Bearer {self._token.text}", "Content-Type": "application/json"}
+        headers = {
+            "Authorization": f"Bearer {self._token.text}",
+            "Content-Type": "application/json",
+        }
         try:
-            with closing(_PinnedConnection(self._host, self._port, self._token.pin, source)) as connection:
-                connection.request("POST", path, body.model_dump_json().encode() if body else b"", headers)
+            with closing(
+                _PinnedConnection(self._host, self._port, self._token.pin, source)
+            ) as connection:
+                connection.request(
+                    "POST", path, body.model_dump_json().encode() if body else b"", headers
+                )
                 response = connection.getresponse()
                 if response.status != 200:
                     raise ApiError(json.load(response))
                 return answer_type.model_validate_json(response.read())
         except (ssl.SSLError, HTTPException, ValueError):
-            raise BadInput(f"URL: {place} does not answer like a KeepStep server with HTTPS; {GET_A_NEW_LINE}") from None
+            raise BadInput(
+                f"URL: {place} does not answer like a KeepStep server with HTTPS; {GET_A_NEW_LINE}"
+            ) from None
         except OSError as error:
-            remedy = "check that `keepstep up --host` runs there, and open that port in your firewall"
-            raise ServerDown(f"this machine cannot connect to {place} ({error.strerror or error}); {remedy}", False) from None
+            remedy = (
+                "check that `keepstep up --host` runs there, and open that port in your firewall"
+            )
+            raise ServerDown(
+                f"this machine cannot connect to {place} ({error.strerror or error}); {remedy}",
+                False,
+            ) from None
 
 
 def _split_url(url: str) -> tuple[str, int]:
-    refusal = BadInput(f"URL: must have the form https://HOST:PORT, because the cluster's secret needs TLS; {GET_A_NEW_LINE}")
+    refusal = BadInput(
+        "URL: must have the form https://HOST:PORT, because the cluster's secret needs TLS; "
+        f"{GET_A_NEW_LINE}"
+    )
     try:
         parts = urlsplit(url)
         port = parts.port or 443

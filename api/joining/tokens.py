@@ -1,4 +1,8 @@
-"""The join token. It pins the server's public key, and carries its own expiry and signature, so the server stores nothing. PURE."""
+"""The join token.
+
+It pins the server's public key, and carries its own expiry and signature, so the server stores
+nothing. PURE.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,10 @@ _FORM = re.compile(r"ksjoin_([0-9a-f]{64})_([0-9]{1,12})_([\w-]{0,64})_([0-9a-f]
 
 @dataclass(frozen=True)
 class JoinToken:
-    """``expires_at``: Unix seconds on the server's clock. ``issuer``: id of the admin's token; empty for the server's own."""
+    """``expires_at``: Unix seconds on the server's clock.
+
+    ``issuer``: id of the admin's token; empty for the server's own.
+    """
 
     pin: str
     expires_at: int
@@ -45,6 +52,8 @@ def parse_token(text: str) -> JoinToken | None:
 
 
 def compute_pin(certificate: x509.Certificate) -> str:
-    """Hash the public key as in RFC 7469, so that a renewed certificate with the same key still matches."""
+    """Hash the public key as in RFC 7469, so that a renewed certificate with the same key still
+    matches.
+    """
     key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(key).hexdigest()

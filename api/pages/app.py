@@ -5,7 +5,20 @@ from __future__ import annotations
 from fastapi import APIRouter, Depends, FastAPI
 
 from api.pages import assets, error_pages, forms, polling, rendering, time_zone
-from api.pages.routes import curves, feed, files, job, job_actions, job_list, log, login, nodes, submit, teams, usage
+from api.pages.routes import (
+    curves,
+    feed,
+    files,
+    job,
+    job_actions,
+    job_list,
+    log,
+    login,
+    nodes,
+    submit,
+    teams,
+    usage,
+)
 
 ROUTERS: tuple[APIRouter, ...] = (
     job.router,
@@ -32,4 +45,6 @@ def install_pages(app: FastAPI) -> None:
     for router in (assets.router, login.public):
         app.include_router(router, include_in_schema=False)
     for router in ROUTERS:
-        app.include_router(router, include_in_schema=False, dependencies=[Depends(forms.read_checked_form)])
+        app.include_router(
+            router, include_in_schema=False, dependencies=[Depends(forms.read_checked_form)]
+        )

@@ -1,4 +1,7 @@
-"""Serves the stylesheets, scripts and icon. Their URLs change with their content, so browsers can cache them for good."""
+"""Serves the stylesheets, scripts and icon.
+
+Their URLs change with their content, so browsers can cache them for good.
+"""
 
 from __future__ import annotations
 

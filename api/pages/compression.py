@@ -1,4 +1,7 @@
-"""Compresses content that many requests share. It must hold no secret, because the compressed size can reveal one (BREACH)."""
+"""Compresses content that many requests share.
+
+It must hold no secret, because the compressed size can reveal one (BREACH).
+"""
 
 from __future__ import annotations
 
@@ -22,5 +25,7 @@ class CompressedContent:
         if self.version in request.headers.get("if-none-match", ""):
             return Response(None, 304, headers)
         if "gzip" in request.headers.get("accept-encoding", ""):
-            return Response(self._gzipped, 200, {**headers, "Content-Encoding": "gzip"}, self._media_type)
+            return Response(
+                self._gzipped, 200, {**headers, "Content-Encoding": "gzip"}, self._media_type
+            )
         return Response(gzip.decompress(self._gzipped), 200, headers, self._media_type)

@@ -64,7 +64,10 @@ def zone(at: float) -> str:
 
 
 def when(at: float | None, now: float, seconds: bool = False) -> str:
-    """Return a Unix time as 02:14 today, Tue 15:35 in the coming days, else Dec 20 17:48. Distant times have a year and no clock."""
+    """Return a Unix time as 02:14 today, Tue 15:35 in the coming days, else Dec 20 17:48.
+
+    Distant times have a year and no clock.
+    """
     if at is None:
         return ""
     time = to_local_time(at)
@@ -74,7 +77,9 @@ def when(at: float | None, now: float, seconds: bool = False) -> str:
         return clock
     if 0 < days < 7:
         return f"{time:%a} {clock}"
-    return f"{time:%b} {time.day} {clock}" if abs(days) < 180 else f"{time:%b} {time.day}, {time.year}"
+    return (
+        f"{time:%b} {time.day} {clock}" if abs(days) < 180 else f"{time:%b} {time.day}, {time.year}"
+    )
 
 
 def ago(at: float | None, now: float) -> str:

@@ -21,12 +21,21 @@ FILE = "keepstep.file"  # key in the scope of a request
 
 
 async def read_form_fields(request: Request) -> dict[str, str]:
-    """Return the fields of a URL-encoded form. Raises ApiProblem if it is too large, malformed or stalls."""
+    """Return the fields of a URL-encoded form.
+
+    Raises ApiProblem if it is too large, malformed or stalls.
+    """
     data = await body.read_body(request)
     try:
-        return _parse_form(data) if len(data) < body.LARGE else await threads.BODIES.ask(_parse_form, data)
+        return (
+            _parse_form(data)
+            if len(data) < body.LARGE
+            else await threads.BODIES.ask(_parse_form, data)
+        )
     except ValueError as error:
-        raise HttpError(400, "refused", f"a form must be URL-encoded and have at most {MAX_FIELDS} fields") from error
+        raise HttpError(
+            400, "refused", f"a form must be URL-encoded and have at most {MAX_FIELDS} fields"
+        ) from error
 
 
 def _parse_form(data: bytearray) -> dict[str, str]:
@@ -49,33 +58,56 @@ def _unquote(text: str) -> str:
 
 
 async def _read_multipart_fields(request: Request) -> dict[str, str]:
-    """Return the text fields of a multipart form, and keep its file for ``get_uploaded_file``. Raises like ``read_form_fields``."""
+    """Return the text fields of a multipart form, and keep its file for ``get_uploaded_file``.
+
+    Raises like ``read_form_fields``.
+    """
     parts = await body.read_form(request, max_files=1)
-    request.scope[FILE] = next((part.file for part in parts.values() if not isinstance(part, str) and part.filename), None)
+    request.scope[FILE] = next(
+        (part.file for part in parts.values() if not isinstance(part, str) and part.filename), None
+    )
     return {name: part for name, part in parts.items() if isinstance(part, str)}
 
 
 def get_uploaded_file(request: Request) -> IO[bytes] | None:
-    """Return the file that came with a checked form. It has no name on disk, so it disappears with the request."""
+    """Return the file that came with a checked form.
+
+    It has no name on disk, so it disappears with the request.
+    """
     return request.scope.get(FILE)
 
 
 def validate_form(model: type[body.Model], fields: Mapping[str, str]) -> body.Model:
-    """Convert the text of a form to ``model``. Empty fields get their defaults. Raises InvalidSpec."""
+    """Convert the text of a form to ``model``.
+
+    Empty fields get their defaults. Raises InvalidSpec.
+    """
     try:
-        return model.model_validate({name: text for name, text in fields.items() if text}, strict=False)
+        return model.model_validate(
+            {name: text for name, text in fields.items() if text}, strict=False
+        )
     except ValidationError as error:
         raise InvalidSpecError(*list_field_errors(error, model)) from error
 
 
 async def read_checked_form(request: Request) -> dict[str, str]:
-    """Return the fields of the form without ``csrf``. Raises ApiProblem 403 if that value belongs to another session."""
+    """Return the fields of the form without ``csrf``.
+
+    Raises ApiProblem 403 if that value belongs to another session.
+    """
     if request.method == "GET":
         return {}
     multipart = body.media_type(request) == body.MULTIPART
     fields = await (_read_multipart_fields if multipart else read_form_fields)(request)
-    if not hmac.compare_digest(fields.pop("csrf", "").encode(errors="replace"), sessions.get_csrf_value(request.scope).encode()):
-        raise HttpError(403, "form_expired", "this form is out of date, so nothing was changed. Reload its page and try again")
+    if not hmac.compare_digest(
+        fields.pop("csrf", "").encode(errors="replace"),
+        sessions.get_csrf_value(request.scope).encode(),
+    ):
+        raise HttpError(
+            403,
+            "form_expired",
+            "this form is out of date, so nothing was changed. Reload its page and try again",
+        )
     return fields
 
 

@@ -1,7 +1,7 @@
 """Answers polls from a short-lived cache, so that open tabs cost little.
 
-Invariants: only polls read the cache, and only after authentication; principals never share an answer; losing it loses nothing; errors are
-never cached; a slow page delays only its own polls.
+Invariants: only polls read the cache, and only after authentication; principals never share an
+answer; losing it loses nothing; errors are never cached; a slow page delays only its own polls.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ PollCacheKey = tuple[Principal, tzinfo, str, bytes]  # who asks, in which time z
 
 
 def max_age_s(costs_s: Iterable[float]) -> float:
-    """Return how long to reuse answers, given the CPU time that it takes to render each watched page."""
+    """Return how long to reuse answers, given the CPU time that it takes to render each watched
+    page.
+    """
     return min(max(sum(costs_s) / CPU_SHARE, MIN_AGE_S), MAX_AGE_S)
 
 
@@ -59,7 +61,11 @@ class PollCache:
         self._rendering = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope.get("method") != "GET" or scope["path"] in auth.OPEN or not auth.PAGES.match(scope["path"]):
+        if (
+            scope.get("method") != "GET"
+            or scope["path"] in auth.OPEN
+            or not auth.PAGES.match(scope["path"])
+        ):
             await self._app(scope, receive, send)
             return
         request = Request(scope)
@@ -70,16 +76,23 @@ class PollCache:
             return
         page = self._watch(key)
         async with page.lock:
-            if page.content is None or page.polled_at - page.rendered_at > max_age_s(each.cost_s for each in self._pages.values()):
+            if page.content is None or page.polled_at - page.rendered_at > max_age_s(
+                each.cost_s for each in self._pages.values()
+            ):
                 await self._refresh(page, scope, receive, send)
         if page.content is not None:
-            await page.content.response(request, {RENDERED: str(page.rendered_at)})(scope, receive, send)
+            await page.content.response(request, {RENDERED: str(page.rendered_at)})(
+                scope, receive, send
+            )
 
     def _watch(self, key: PollCacheKey) -> WatchedPage:
         """Return the entry for ``key``, and forget pages that are no longer open."""
         page = self._pages[key] = self._pages.pop(key, WatchedPage())
         page.polled_at = self._clock.now()
-        while self._pages[oldest := next(iter(self._pages))].polled_at < page.polled_at - WATCHED_S or len(self._pages) > MAX_PAGES:
+        while (
+            self._pages[oldest := next(iter(self._pages))].polled_at < page.polled_at - WATCHED_S
+            or len(self._pages) > MAX_PAGES
+        ):
             del self._pages[oldest]
         return page
 
@@ -93,19 +106,28 @@ class PollCache:
             # The clock counts all threads. So split its time among concurrent pages, and let no
             # single measurement raise the cost much.
             cost_s = (time.process_time() - began_cpu_s) / max(concurrent, self._rendering)
-            page.rendered_at, page.cost_s = began_at, min(cost_s, 1.5 * page.cost_s or MIN_AGE_S * CPU_SHARE)
+            page.rendered_at, page.cost_s = (
+                began_at,
+                min(cost_s, 1.5 * page.cost_s or MIN_AGE_S * CPU_SHARE),
+            )
         finally:
             self._rendering -= 1
 
     async def _render(self, scope: Scope, receive: Receive, send: Send) -> CompressedContent | None:
-        """Return the page. Send any other answer, such as an error or a download, straight to the client and return None."""
+        """Return the page.
+
+        Send any other answer, such as an error or a download, straight to the client and return
+        None.
+        """
         html = bytearray()
         is_page = False
 
         async def collect(message: Message) -> None:
             nonlocal is_page
             if message["type"] == "http.response.start":
-                is_page = message["status"] == 200 and Headers(scope=message).get("content-type", "").startswith("text/html")
+                is_page = message["status"] == 200 and Headers(scope=message).get(
+                    "content-type", ""
+                ).startswith("text/html")
             if is_page:
                 html.extend(message.get("body", b""))
             else:

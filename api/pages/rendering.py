@@ -26,7 +26,12 @@ FILTERS = (
     formats.zone,
 )
 TEMPLATES = Environment(
-    loader=PackageLoader("api.pages"), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True, auto_reload=False
+    loader=PackageLoader("api.pages"),
+    autoescape=True,
+    undefined=StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+    auto_reload=False,
 )
 TEMPLATES.filters.update({each.__name__: each for each in FILTERS})
 TEMPLATES.filters["amount"] = format_amount
@@ -40,20 +45,37 @@ def compile_templates() -> None:
 
 
 def is_poll(request: Request) -> bool:
-    """Return whether the script asks. It uses only the title and the elements with ``data-live``."""
+    """Return whether the script asks.
+
+    It uses only the title and the elements with ``data-live``.
+    """
     return POLL in request.headers
 
 
-def render_page(request: Request, template: str, /, status: int = 200, **values: Any) -> HTMLResponse:
-    """Render ``template``. Besides ``values`` it sees ``request``, ``now``, ``polled``, ``csrf``, ``user`` and ``may``."""
+def render_page(
+    request: Request, template: str, /, status: int = 200, **values: Any
+) -> HTMLResponse:
+    """Render ``template``.
+
+    Besides ``values`` it sees ``request``, ``now``, ``polled``, ``csrf``, ``user`` and ``may``.
+    """
     polled = is_poll(request)
     # All sessions of a principal share the answer to a poll.
     csrf = "" if polled else sessions.get_csrf_value(request.scope)
-    common = {"request": request, "now": request.app.state.control.clock.now(), "polled": polled, "csrf": csrf}
+    common = {
+        "request": request,
+        "now": request.app.state.control.clock.now(),
+        "polled": polled,
+        "csrf": csrf,
+    }
     principal = request.scope.get(auth.PRINCIPAL)
     common["user"] = principal.user if principal and principal.token else ""
-    common["may"] = lambda permission, project=None: principal is not None and principal.may(Permission[permission], project)
-    return HTMLResponse(TEMPLATES.get_template(template).render(common | values).encode(errors="replace"), status)
+    common["may"] = lambda permission, project=None: (
+        principal is not None and principal.may(Permission[permission], project)
+    )
+    return HTMLResponse(
+        TEMPLATES.get_template(template).render(common | values).encode(errors="replace"), status
+    )
 
 
 def redirect(path: str) -> RedirectResponse:

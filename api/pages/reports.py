@@ -32,14 +32,22 @@ MemberRow = tuple[str, Sequence[str]]  # the id of its job or "", and its cells
 
 def build_report_context(report: schemas.Report) -> dict[str, Any]:
     """Return what ``report/parts.html`` needs."""
-    return {"report": report, "question": QUESTIONS[report["kind"]], "charts": [*map(_build_chart, report["charts"])]}
+    return {
+        "report": report,
+        "question": QUESTIONS[report["kind"]],
+        "charts": [*map(_build_chart, report["charts"])],
+    }
 
 
 def render_standalone_report(report: schemas.Report, at: float) -> str:
     """``at``: when the report was made, in Unix seconds."""
-    style = "".join((files("api.pages") / "static" / name).read_text() for name in ("report.css", "lines.css"))
+    style = "".join(
+        (files("api.pages") / "static" / name).read_text() for name in ("report.css", "lines.css")
+    )
     date = f"{datetime.fromtimestamp(at, UTC):%B %-d, %Y at %H:%M} UTC"
-    return TEMPLATES.get_template("report/file.html").render(build_report_context(report), style=Markup(style), date=date)
+    return TEMPLATES.get_template("report/file.html").render(
+        build_report_context(report), style=Markup(style), date=date
+    )
 
 
 def sort_members(report: schemas.Report, column: int | None, descending: bool) -> list[MemberRow]:
@@ -51,22 +59,43 @@ def sort_members(report: schemas.Report, column: int | None, descending: bool) -
 
         def value(row: tuple[dict[str, Any], list[str]]) -> tuple[float, str]:
             member, cells = row
-            exact = {0: member["number"], len(cells) - 1: member["cost"], len(cells) - 3: member["step"]}.get(column, cells[column])
+            exact = {
+                0: member["number"],
+                len(cells) - 1: member["cost"],
+                len(cells) - 3: member["step"],
+            }.get(column, cells[column])
             try:
-                return (number, "") if math.isfinite(number := float(str(exact).replace(",", ""))) else (math.inf, cells[column])
+                return (
+                    (number, "")
+                    if math.isfinite(number := float(str(exact).replace(",", "")))
+                    else (math.inf, cells[column])
+                )
             except ValueError:
                 return math.inf, cells[column]
 
-        rows = sorted(sorted(rows, key=value, reverse=descending), key=lambda row: row[1][column] == "-")
+        rows = sorted(
+            sorted(rows, key=value, reverse=descending), key=lambda row: row[1][column] == "-"
+        )
     return [(member["job_id"], cells) for member, cells in rows]
 
 
 def _build_chart(chart: schemas.Chart) -> LineChart:
-    series = [ChartSeries(line["name"], [ChartPoint(*point) for point in line["points"]], guide=line["guide"]) for line in chart["lines"]]
+    series = [
+        ChartSeries(
+            line["name"], [ChartPoint(*point) for point in line["points"]], guide=line["guide"]
+        )
+        for line in chart["lines"]
+    ]
     xs = sorted({point.x for each in series for point in each.points})
     has_sizes = chart["x"] == "nodes" and len(xs) <= FEW
-    y = ChartAxis(chart["y"], from_zero=True) if has_sizes or chart["y"] == "milliseconds" else ChartAxis(chart["y"], log=None)
-    return LineChart(chart["title"], ChartAxis(chart["x"], ticks=xs if has_sizes else ()), y, series)
+    y = (
+        ChartAxis(chart["y"], from_zero=True)
+        if has_sizes or chart["y"] == "milliseconds"
+        else ChartAxis(chart["y"], log=None)
+    )
+    return LineChart(
+        chart["title"], ChartAxis(chart["x"], ticks=xs if has_sizes else ()), y, series
+    )
 
 
 # Part of the REST API. It is here because it needs the templates.
@@ -82,10 +111,21 @@ router = APIRouter(
     "/html",
     summary="Download the report as one page",
     response_class=Response,
-    responses={200: {"description": "A page with tables and charts that needs no other file", "content": {"text/html": {}}}},
+    responses={
+        200: {
+            "description": "A page with tables and charts that needs no other file",
+            "content": {"text/html": {}},
+        }
+    },
 )
 def report_page(here: ServerContext, ref: JobRefParam, limit: MemberLimitParam = 100) -> Response:
     """The page has no script and no link to the server, so you can send it on."""
     job = here.service.job(ref)
-    page = render_standalone_report(here.reports.report(job, limit), job.ended_at or here.clock.now()).encode(errors="replace")
-    return Response(page, media_type="text/html", headers={"Content-Disposition": f'attachment; filename="{job.id}.html"'})
+    page = render_standalone_report(
+        here.reports.report(job, limit), job.ended_at or here.clock.now()
+    ).encode(errors="replace")
+    return Response(
+        page,
+        media_type="text/html",
+        headers={"Content-Disposition": f'attachment; filename="{job.id}.html"'},
+    )

@@ -17,7 +17,9 @@ from orchestrator.use_cases import ServerHealth, UseCases
 
 # Async, because FastAPI runs other dependencies in a thread.
 async def _use_cases(request: Request) -> UseCases:
-    return cast(ControlPlane, request.app.state.control).use_cases(auth.get_principal(request.scope))
+    return cast(ControlPlane, request.app.state.control).use_cases(
+        auth.get_principal(request.scope)
+    )
 
 
 async def _status(request: Request) -> ServerHealth:
@@ -31,18 +33,32 @@ JobRefParam = Annotated[
     Path(
         min_length=1,
         max_length=200,
-        description="Job id or name, 1 to 200 characters. If shared: the newest job, active first; 409 if projects share it.",
+        description=(
+            "Job id or name, 1 to 200 characters. If shared: the newest job, active first; "
+            "409 if projects share it."
+        ),
     ),
 ]
-IncidentNumberParam = Annotated[int, Path(ge=0, le=10**9, description="As in the list of incidents, 0 to 1000000000.")]
-LimitParam = Annotated[int, Query(ge=1, le=200, description="Maximum number of items per page, 1 to 200.")]
-CursorParam = Annotated[str | None, Query(max_length=500, description="`next_cursor` from the previous page, at most 500 characters.")]
+IncidentNumberParam = Annotated[
+    int, Path(ge=0, le=10**9, description="As in the list of incidents, 0 to 1000000000.")
+]
+LimitParam = Annotated[
+    int, Query(ge=1, le=200, description="Maximum number of items per page, 1 to 200.")
+]
+CursorParam = Annotated[
+    str | None,
+    Query(
+        max_length=500, description="`next_cursor` from the previous page, at most 500 characters."
+    ),
+]
 
 
 async def refuse_unknown_params(request: Request) -> None:
     """Refuse unknown query parameters, so that a misspelled one is not silently ignored."""
     known = [field.alias for field in request.scope["route"].dependant.query_params]
     message = f"unknown parameter; known here: {', '.join(known) or 'none'}"
-    unknown = list(islice((name for name in request.query_params if name not in known), MAX_PROBLEMS + 1))
+    unknown = list(
+        islice((name for name in request.query_params if name not in known), MAX_PROBLEMS + 1)
+    )
     if unknown:
         raise validation_error([FieldProblem(field=name, message=message) for name in unknown])

@@ -1,7 +1,7 @@
 """Serves the API description: /openapi.json for programs, /docs for browsers.
 
-Both work without a token, because they reveal nothing secret. API calls from the page need the token or a session.
-The page loads nothing from other hosts.
+Both work without a token, because they reveal nothing secret. API calls from the page need the
+token or a session. The page loads nothing from other hosts.
 """
 
 from __future__ import annotations
@@ -25,10 +25,15 @@ from api.rest.openapi import apply_public_names, describe_fields
 from api.rest.routes import jobs, join, live_inspection, nodes, profiles, projects, receivers, users
 from keepstep.schemas import Problem
 
-SCRIPT = 'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", deepLinking: true, validatorUrl: null});'
+SCRIPT = (
+    'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", '
+    "deepLinking: true, validatorUrl: null});"
+)
 POLICY = {
     "default-src": "'none'",
-    "script-src": f"'self' 'sha256-{base64.b64encode(hashlib.sha256(SCRIPT.encode()).digest()).decode()}'",
+    "script-src": (
+        f"'self' 'sha256-{base64.b64encode(hashlib.sha256(SCRIPT.encode()).digest()).decode()}'"
+    ),
     "style-src": "'self'",
     "img-src": "'self' data:",
     "connect-src": "'self'",
@@ -36,7 +41,9 @@ POLICY = {
     "form-action": "'none'",
     "frame-ancestors": "'none'",
 }
-HEADERS = {"Content-Security-Policy": "; ".join(f"{kind} {allowed}" for kind, allowed in POLICY.items())}
+HEADERS = {
+    "Content-Security-Policy": "; ".join(f"{kind} {allowed}" for kind, allowed in POLICY.items())
+}
 PAGE = f"""<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -52,7 +59,10 @@ PAGE = f"""<!doctype html>
 
 
 def install_docs(app: FastAPI) -> None:
-    """Add the description to ``app``. It covers all routes that exist at the first request for it."""
+    """Add the description to ``app``.
+
+    It covers all routes that exist at the first request for it.
+    """
     router = APIRouter(include_in_schema=False, route_class=threads.PooledRoute)
 
     @cache
@@ -73,8 +83,14 @@ def install_docs(app: FastAPI) -> None:
 
 
 def build_openapi(app: FastAPI) -> dict[str, Any]:
-    """Return FastAPI's description, plus the token and the models of bodies that routes read themselves."""
-    schema = apply_public_names(get_openapi(title=app.title, version=app.version, description=app.description, routes=app.routes))
+    """Return FastAPI's description, plus the token and the models of bodies that routes read
+    themselves.
+    """
+    schema = apply_public_names(
+        get_openapi(
+            title=app.title, version=app.version, description=app.description, routes=app.routes
+        )
+    )
     components = schema["components"]
     models: tuple[Any, ...] = (
         *jobs.list_body_models(),
@@ -88,7 +104,8 @@ def build_openapi(app: FastAPI) -> dict[str, Any]:
         Problem,
     )
     _, definitions = TypeAdapter.json_schemas(
-        [(model, "validation", TypeAdapter(model)) for model in models], ref_template="#/components/schemas/{model}"
+        [(model, "validation", TypeAdapter(model)) for model in models],
+        ref_template="#/components/schemas/{model}",
     )
     components["schemas"].update(definitions["$defs"])
     for name, example in examples.BODIES.items():

@@ -20,7 +20,9 @@ PAGE = 200
 
 
 async def stream_job_events(here: UseCases, job_id: str, since: int) -> AsyncGenerator[bytes]:
-    """Yield an ``format_sse_event`` for each event after the id ``since``, then ``end`` with the job's state."""
+    """Yield an ``format_sse_event`` for each event after the id ``since``, then ``end`` with the
+    job's state.
+    """
     sent_at = time.monotonic()
     while True:
         job, since, news = await threads.STREAMS.run(_read_new_events, here, job_id, since)
@@ -28,7 +30,13 @@ async def stream_job_events(here: UseCases, job_id: str, since: int) -> AsyncGen
             sent_at = time.monotonic()
             yield news
         elif job.state.final:
-            end = {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message, "message_source": job.message_source}
+            end = {
+                "id": job.id,
+                "state": job.state,
+                "reason": job.reason,
+                "message": job.message,
+                "message_source": job.message_source,
+            }
             yield format_sse_event("end", end).encode()
             return
         else:

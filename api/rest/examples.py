@@ -17,7 +17,11 @@ curl -H "$AUTH" -fOJ "$API/jobs/char-lm/files/download?path=outputs/model"
 
 # By the name of the body's model. /docs would otherwise make up a value for every field.
 BODIES: dict[str, dict[str, Any]] = {
-    "JobSpec": {"name": "hello", "framework": "plain", "command": ["python", "-c", "print('hello')"]},
+    "JobSpec": {
+        "name": "hello",
+        "framework": "plain",
+        "command": ["python", "-c", "print('hello')"],
+    },
     "ChangeRequest": {"max_cost": None},
     "CancelRequest": {"grace_s": 30},
     "RetryRequest": {"step": "latest", "set": {"env.LR": "1e-4"}},
@@ -31,7 +35,11 @@ BODIES: dict[str, dict[str, Any]] = {
     "UncordonRequest": {"reason": "repaired"},
     "ClearRequest": {"reason": "repaired"},
     "ProjectRequest": {"quota": 8, "limit": 16},
-    "TargetRequest": {"name": "on-call", "project": "default", "url": "https://hooks.example/keepstep"},
+    "TargetRequest": {
+        "name": "on-call",
+        "project": "default",
+        "url": "https://hooks.example/keepstep",
+    },
     "TargetChange": {"events": ["JobFailed"]},
     "UserRequest": {"name": "ann", "role": "submitter"},
     "UserChange": {"role": "operator"},

@@ -1,8 +1,11 @@
 """Streams a job's logs as text or server-sent events, once or until the job has ended.
 
-- Each rank's output is sent once and in order, as a terminal would show it. Invalid UTF-8 becomes U+FFFD.
-- Within a generation, the lines of the ranks are merged by time. Lines that are stored later follow as they come.
-- Memory per stream does not grow with the logs. Threads read the logs, so a long log does not delay other responses.
+- Each rank's output is sent once and in order, as a terminal would show it. Invalid UTF-8 becomes
+  U+FFFD.
+- Within a generation, the lines of the ranks are merged by time. Lines that are stored later follow
+  as they come.
+- Memory per stream does not grow with the logs. Threads read the logs, so a long log does not delay
+  other responses.
 - An event's id is a cursor, with which the client can continue after a disconnect.
 """
 
@@ -70,7 +73,10 @@ class LogStreamCursor:
     positions: dict[int, LogPosition] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        places = ",".join(f"{rank}={position.ident}.{position.offset}" for rank, position in self.positions.items())
+        places = ",".join(
+            f"{rank}={position.ident}.{position.offset}"
+            for rank, position in self.positions.items()
+        )
         return f"a{self.attempt}.g{self.generation}:{places}"
 
 
@@ -78,14 +84,25 @@ def parse_cursor(text: str) -> LogStreamCursor:
     """Parse what ``str(cursor)`` returned. Raises ValueError."""
     match = CURSOR.fullmatch(text)
     if match is None:
-        raise ValueError("is not a valid event id of this log; leave out Last-Event-ID to start from the beginning")
+        raise ValueError(
+            "is not a valid event id of this log; "
+            "leave out Last-Event-ID to start from the beginning"
+        )
     places = (re.split("[=.]", place) for place in match[3].split(",") if place)
-    return LogStreamCursor(int(match[1]), int(match[2]), {int(rank): LogPosition(ident, int(offset)) for rank, ident, offset in places})
+    return LogStreamCursor(
+        int(match[1]),
+        int(match[2]),
+        {int(rank): LogPosition(ident, int(offset)) for rank, ident, offset in places},
+    )
 
 
 class PlainTextFormat:
-    """Plain text. Each line may begin with its time (``timed``) and its rank (``prefixed``); then parts of long lines become lines.
-    ``marked``: a line marks restarts."""
+    """Plain text.
+
+    Each line may begin with its time (``timed``) and its rank (``prefixed``); then parts of long
+    lines become lines.
+    ``marked``: a line marks restarts.
+    """
 
     def __init__(self, timed: bool, prefixed: bool, marked: bool) -> None:
         self._timed = timed
@@ -97,29 +114,57 @@ class PlainTextFormat:
     def line(self, rank: int, at: int, text: str, cursor: LogStreamCursor) -> str:
         mark = ""
         if self._marked and self._generation not in (None, cursor.generation):
-            mark = f"{'' if self._line_ended else chr(10)}[keepstep] ranks were restarted: generation {cursor.generation}\n"
-        text = label_line(text, rank if self._prefixed else None, (format_log_time(at) or NO_TIME) if self._timed else None)
+            mark = (
+                f"{'' if self._line_ended else chr(10)}[keepstep] ranks were restarted: "
+                f"generation {cursor.generation}\n"
+            )
+        text = label_line(
+            text,
+            rank if self._prefixed else None,
+            (format_log_time(at) or NO_TIME) if self._timed else None,
+        )
         self._generation, self._line_ended = cursor.generation, text.endswith("\n")
         return mark + text
 
 
 def _log_event(rank: int, at: int, text: str, cursor: LogStreamCursor) -> str:
     return format_sse_event(
-        "log", {"attempt": cursor.attempt, "generation": cursor.generation, "rank": rank, "at": format_log_time(at), "text": text}, cursor
+        "log",
+        {
+            "attempt": cursor.attempt,
+            "generation": cursor.generation,
+            "rank": rank,
+            "at": format_log_time(at),
+            "text": text,
+        },
+        cursor,
     )
 
 
 async def stream_logs(
-    logs: LogStore, wanted: LogSelection, job: Job, ask: Callable[[], Job], since: LogStreamCursor | None, plain: PlainTextFormat | None
+    logs: LogStore,
+    wanted: LogSelection,
+    job: Job,
+    ask: Callable[[], Job],
+    since: LogStreamCursor | None,
+    plain: PlainTextFormat | None,
 ) -> AsyncGenerator[bytes]:
-    """Yield the output that is ``wanted``, from the newest attempt or from the requested generation.
+    """Yield the output that is ``wanted``, from the newest attempt or from the requested
+    generation.
 
-    With ``follow``, this ends when the job is final or the requested generation is over. ``ask`` returns the current job.
-    Without ``plain``, it yields events: ``log`` for each line, ``job`` at the start and for changes of the job, and finally ``end``.
+    With ``follow``, this ends when the job is final or the requested generation is over. ``ask``
+    returns the current job. Without ``plain``, it yields events: ``log`` for each line, ``job`` at
+    the start and for changes of the job, and finally ``end``.
     """
 
     def about(kind: str) -> bytes:
-        data = {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message, "generation": job.generation}
+        data = {
+            "id": job.id,
+            "state": job.state,
+            "reason": job.reason,
+            "message": job.message,
+            "generation": job.generation,
+        }
         data["message_source"] = job.message_source
         return b"" if plain else format_sse_event(kind, data | describe_protection(job)).encode()
 
@@ -128,7 +173,13 @@ async def stream_logs(
     settled = False
     sent_at = time.monotonic()
     pool = threads.get_logs_pool(job.spec.checkpoint.storage)
-    starts = {} if since else await pool.ask(_find_start_cursors, logs, wanted, attempt, wanted.tail, job.spec.resources.world_size)
+    starts = (
+        {}
+        if since
+        else await pool.ask(
+            _find_start_cursors, logs, wanted, attempt, wanted.tail, job.spec.resources.world_size
+        )
+    )
     cursor = since or next(iter(starts.values()), None)
     yield about("job")
     while True:
@@ -139,7 +190,10 @@ async def stream_logs(
             if _visible_job_state(job) != _visible_job_state(before):
                 yield about("job")
         final = job.state.final or not wanted.follow
-        cursor = cursor or next(iter((await pool.ask(_find_start_cursors, logs, wanted, attempt, None, 0)).values()), None)
+        cursor = cursor or next(
+            iter((await pool.ask(_find_start_cursors, logs, wanted, attempt, None, 0)).values()),
+            None,
+        )
         ahead = await pool.ask(_list_later_generations, logs, cursor)
         # A generation that has just ended may still write output, so read it once more.
         flush = final or settled or len(ahead) > 1
@@ -170,7 +224,9 @@ def _visible_job_state(job: Job) -> tuple[object, ...]:
 
 
 async def prefetch_first_chunk(source: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
-    """Fetch the first item now, because errors cannot change the status once the response has started."""
+    """Fetch the first item now, because errors cannot change the status once the response has
+    started.
+    """
     first = await anext(source)
 
     async def all_of_it() -> AsyncGenerator[bytes]:
@@ -184,14 +240,18 @@ async def prefetch_first_chunk(source: AsyncGenerator[bytes]) -> AsyncGenerator[
 def _find_start_cursors(
     logs: LogStore, wanted: LogSelection, attempt: int, last: int | None, world_size: int
 ) -> dict[tuple[int, int], LogStreamCursor]:
-    """Return where to start in each (attempt, generation), oldest first. Empty if there are no logs yet.
+    """Return where to start in each (attempt, generation), oldest first.
 
-    For the ``last`` lines of each rank, it includes as many earlier generations as it needs."""
+    Empty if there are no logs yet. For the ``last`` lines of each rank, it includes as many earlier
+    generations as it needs.
+    """
     found = logs.generations()
     if wanted.generation is not None:
         found = [pair for pair in found if pair[1] == wanted.generation]
     elif last is None:
-        found = [pair for pair in found if pair[0] >= attempt] or [pair for pair in found if pair[0] == found[-1][0]]
+        found = [pair for pair in found if pair[0] >= attempt] or [
+            pair for pair in found if pair[0] == found[-1][0]
+        ]
     if last is None or not found:
         return {pair: LogStreamCursor(*pair) for pair in found[:1]}
     starts: dict[tuple[int, int], LogStreamCursor] = {}
@@ -208,17 +268,32 @@ def _find_start_cursors(
     return dict(reversed(starts.items()))
 
 
-def _list_later_generations(logs: LogStore, cursor: LogStreamCursor | None) -> list[tuple[int, int]]:
-    return [] if cursor is None else [pair for pair in logs.generations() if pair > (cursor.attempt, cursor.generation)]
+def _list_later_generations(
+    logs: LogStore, cursor: LogStreamCursor | None
+) -> list[tuple[int, int]]:
+    return (
+        []
+        if cursor is None
+        else [pair for pair in logs.generations() if pair > (cursor.attempt, cursor.generation)]
+    )
 
 
 def _read_new_output(
-    logs: LogStore, only: int | None, cursor: LogStreamCursor, flush: bool, plain: PlainTextFormat | None
+    logs: LogStore,
+    only: int | None,
+    cursor: LogStreamCursor,
+    flush: bool,
+    plain: PlainTextFormat | None,
 ) -> Generator[bytes]:
-    """Yield the output that is stored now, merged by time, and move the cursor. Yields something whenever the cursor moves."""
+    """Yield the output that is stored now, merged by time, and move the cursor.
+
+    Yields something whenever the cursor moves.
+    """
     ranks = logs.ranks(cursor.attempt, cursor.generation, only)
     block = min(max(SMALLEST_BLOCK, ROUND_BYTES // max(1, len(ranks))), LARGEST_BLOCK)
-    sources = [_read_rank_lines(logs, rank, parts, cursor, flush, block) for rank, parts in ranks.items()]
+    sources = [
+        _read_rank_lines(logs, rank, parts, cursor, flush, block) for rank, parts in ranks.items()
+    ]
     form = plain.line if plain else _log_event
     waiting = []
     size = 0
@@ -236,9 +311,17 @@ def _read_new_output(
 
 
 def _read_rank_lines(
-    logs: LogStore, rank: int, parts: list[LogFile], cursor: LogStreamCursor, flush: bool, block: int
+    logs: LogStore,
+    rank: int,
+    parts: list[LogFile],
+    cursor: LogStreamCursor,
+    flush: bool,
+    block: int,
 ) -> Iterator[tuple[int, int, str, LogChunk, int]]:
-    """Yield a rank's new lines as (time, rank, text, chunk, the line's end in the chunk). Moves the cursor after each chunk."""
+    """Yield a rank's new lines as (time, rank, text, chunk, the line's end in the chunk).
+
+    Moves the cursor after each chunk.
+    """
     limit = block
     while parts:
         chunk = read_log(parts, cursor.positions.get(rank), limit)
@@ -262,7 +345,10 @@ def _read_rank_lines(
 
 
 def _split_lines(chunk: LogChunk, flush: bool) -> tuple[list[int], list[str]]:
-    """Return where each line of a chunk ends, and its text. A progress bar's state ends with a carriage return."""
+    """Return where each line of a chunk ends, and its text.
+
+    A progress bar's state ends with a carriage return.
+    """
     lines = split_lines(chunk.data, flush and chunk.at_end)
     ends = [*accumulate(map(len, lines))]
     texts = [render_line(line.decode("utf-8", "replace")) for line in lines]
@@ -271,5 +357,9 @@ def _split_lines(chunk: LogChunk, flush: bool) -> tuple[list[int], list[str]]:
         covered := count_overwritten_bytes(chunk.data[start:])
     ):  # an unfinished bar: show only its latest state
         ends.append(start + covered)
-        texts.append(render_line(chunk.data[start : start + covered].decode("utf-8", "replace")) + "\r" if chunk.at_end else "")
+        texts.append(
+            render_line(chunk.data[start : start + covered].decode("utf-8", "replace")) + "\r"
+            if chunk.at_end
+            else ""
+        )
     return ends, texts

@@ -1,6 +1,7 @@
 """Reads what a user submits: a job spec in JSON or YAML, or a form with the spec and the code.
 
-Invariants: a spec never makes the server read its own files or environment; the code's temporary files end with the request.
+Invariants: a spec never makes the server read its own files or environment; the code's temporary
+files end with the request.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ from orchestrator.adapters.storage.code_archives import StagedBundle, stage_bund
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.use_cases import UseCases
 
-LIMITS = f"{MAX_PACKED // 1024**2} MiB packed, {MAX_UNPACKED // 1024**2} MiB unpacked, {MAX_ENTRIES} entries"
+LIMITS = (
+    f"{MAX_PACKED // 1024**2} MiB packed, {MAX_UNPACKED // 1024**2} MiB unpacked, "
+    f"{MAX_ENTRIES} entries"
+)
 STORE_S = 240.0  # to check and store a bundle; the client gives up after 300 s
 # Separate, because large YAML takes seconds.
 PARSING = threads.RequestPool("job-files", 2, "server")
@@ -40,7 +44,10 @@ USAGE = "send `-F spec=@job.yaml -F code=@code.zip`"
 TOO_LARGE = f"has more than {body.MAX_JSON} bytes; put long text into a file of the code"
 PARTS = {
     "spec": "The job file, in YAML or JSON.",
-    "code": f"A zip or tar.gz. Its top becomes the working directory, in place of `working_dir`. At most {LIMITS}.",
+    "code": (
+        "A zip or tar.gz. Its top becomes the working directory, in place of `working_dir`. "
+        f"At most {LIMITS}."
+    ),
 }
 
 
@@ -58,13 +65,21 @@ def describe_body() -> dict[str, Any]:
     content = described["requestBody"]["content"]
     example = yaml.safe_dump(BODIES["JobSpec"], sort_keys=False)
     content["application/yaml"] = {"schema": {"type": "string"}, "example": example}
-    parts = {name: {"type": "string", "format": "binary", "description": text} for name, text in PARTS.items()}
-    content[body.MULTIPART] = {"schema": {"type": "object", "required": ["spec"], "properties": parts}}
+    parts = {
+        name: {"type": "string", "format": "binary", "description": text}
+        for name, text in PARTS.items()
+    }
+    content[body.MULTIPART] = {
+        "schema": {"type": "object", "required": ["spec"], "properties": parts}
+    }
     return described
 
 
 async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
-    """Yield the validated submission, as a dependency. Raises ApiProblem, BadBundle, Unavailable."""
+    """Yield the validated submission, as a dependency.
+
+    Raises ApiProblem, BadBundle, Unavailable.
+    """
     if body.media_type(request) != body.MULTIPART:
         yield JobSubmission(await _read_spec(request))
         return
@@ -92,13 +107,19 @@ async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
 
 @asynccontextmanager
 async def stage_code(upload: IO[bytes]) -> AsyncIterator[StagedBundle]:
-    """Check a zip or tar.gz, and keep it as a bundle until the block ends. Raises BadBundle, Unavailable."""
+    """Check a zip or tar.gz, and keep it as a bundle until the block ends.
+
+    Raises BadBundle, Unavailable.
+    """
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
         yield await threads.UPLOADS.within(STORE_S, partial(stage_bundle, upload, file))
 
 
 async def store_code(here: UseCases, code: StagedBundle) -> None:
-    """Store the bundle, and let its sender use it. Raises Refused ``storage_limit``, Unavailable."""
+    """Store the bundle, and let its sender use it.
+
+    Raises Refused ``storage_limit``, Unavailable.
+    """
 
     def store() -> None:
         with here.storage_quota.storing(code.sha256, code.path.stat().st_size):
@@ -144,8 +165,15 @@ def _check_parts(form: FormData) -> None:
 def _refuse_packed_job_file(written: bytes, secret_field: str, code: StagedBundle) -> None:
     name = code.find_copy(written)
     if name is not None:
-        problem = f"contains the job file {name} with a secret value in `{secret_field}`, and all viewers of the job can download its code"
-        raise _refusal("code", f"{problem}; remove that file with `zip -d code.zip {shlex.quote(name)}`, or pack the code without it")
+        problem = (
+            f"contains the job file {name} with a secret value in `{secret_field}`, "
+            "and all viewers of the job can download its code"
+        )
+        raise _refusal(
+            "code",
+            f"{problem}; remove that file with `zip -d code.zip {shlex.quote(name)}`, "
+            "or pack the code without it",
+        )
 
 
 async def _read_part(part: UploadFile | str) -> bytes:
@@ -167,7 +195,12 @@ def _parse_job_file(data: bytes | bytearray) -> dict[str, Any]:
 
 
 def _refusal(field: str, *messages: str) -> HttpError:
-    return validation_error([FieldProblem(field=_escape_surrogates(field), message=_escape_surrogates(message)) for message in messages])
+    return validation_error(
+        [
+            FieldProblem(field=_escape_surrogates(field), message=_escape_surrogates(message))
+            for message in messages
+        ]
+    )
 
 
 def _escape_surrogates(text: str) -> str:

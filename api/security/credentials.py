@@ -1,7 +1,8 @@
 """Finds the user behind a token, a session or a login link, and records the attempts that fail.
 
-Invariants: the server's own token is compared in constant time, and works without the database; users' tokens are looked up for each
-request, so a revocation counts at once; a wrong token delays only its sender.
+Invariants: the server's own token is compared in constant time, and works without the database;
+users' tokens are looked up for each request, so a revocation counts at once; a wrong token delays
+only its sender.
 """
 
 from __future__ import annotations
@@ -63,9 +64,16 @@ class CredentialVerifier:
         return await LOOKUPS.ask(self.users.by_secret, secret) if SECRET.fullmatch(secret) else None
 
     async def verify_ticket(self, request: Request, ticket_id: str) -> Principal | None:
-        """Return the user of a session or a login link. None: the token that started it has ended. Raises Unavailable."""
+        """Return the user of a session or a login link.
+
+        None: the token that started it has ended. Raises Unavailable.
+        """
         token_id = sessions.ticket_token_id(ticket_id)
-        return await LOOKUPS.ask(self.users.by_token_id, token_id) if token_id else first_admin(client_address(request))
+        return (
+            await LOOKUPS.ask(self.users.by_token_id, token_id)
+            if token_id
+            else first_admin(client_address(request))
+        )
 
     async def verify_session(self, request: Request) -> Principal | None:
         session = await self.sessions.active(request)
@@ -75,18 +83,32 @@ class CredentialVerifier:
         """Raises Unavailable."""
         token_id = principal.token.id if principal.token else ""
         entry = AuditRecord(
-            self.clock.now(), principal.user, "Login", detail=how, address=client_address(request), token=token_id, status=303
+            self.clock.now(),
+            principal.user,
+            "Login",
+            detail=how,
+            address=client_address(request),
+            token=token_id,
+            status=303,
         )
         await LOOKUPS.ask(self.audit.add, entry)
 
     async def refuse(self, request: Request, why: str) -> None:
-        """Log a refused request and make its sender wait. ``why``: for the audit log; empty if the request had no credentials."""
+        """Log a refused request and make its sender wait.
+
+        ``why``: for the audit log; empty if the request had no credentials.
+        """
         address = client_address(request)
         self._refused.add(address)
-        await asyncio.gather(asyncio.sleep(REFUSE_S), *([self._record(address, why)] if why else []))
+        await asyncio.gather(
+            asyncio.sleep(REFUSE_S), *([self._record(address, why)] if why else [])
+        )
 
     async def _record(self, address: str, why: str) -> None:
-        """Anyone can fail to log in, so the entries are limited. One more says how many were left out."""
+        """Anyone can fail to log in, so the entries are limited.
+
+        One more says how many were left out.
+        """
         if not self._failures:
             asyncio.get_running_loop().call_later(WINDOW_S, self._close_window)
         if self._failures[address] >= EACH or self._failures.total() >= MOST:
@@ -97,14 +119,21 @@ class CredentialVerifier:
 
     def _close_window(self) -> None:
         if self._unrecorded:
-            text = f"{self._unrecorded} more within a minute; the server's log names their addresses"
+            text = (
+                f"{self._unrecorded} more within a minute; the server's log names their addresses"
+            )
             self._summary = asyncio.create_task(self._add_failure("", text))
         self._failures = Counter()
         self._unrecorded = 0
 
     async def _add_failure(self, address: str, why: str) -> None:
         with suppress(Unavailable):  # the server's log has it too
-            await _FAILURES.ask(self.audit.add, AuditRecord(self.clock.now(), "", "LoginFailed", detail=why, address=address, status=401))
+            await _FAILURES.ask(
+                self.audit.add,
+                AuditRecord(
+                    self.clock.now(), "", "LoginFailed", detail=why, address=address, status=401
+                ),
+            )
 
 
 def get_verifier(request: Request) -> CredentialVerifier:
@@ -146,5 +175,10 @@ class ThrottledLog:
         if self._more:
             most = [f"{address} ({count})" for address, count in self._more.most_common(NAMED)]
             rest = [f"{len(self._more) - NAMED} more"] if len(self._more) > NAMED else []
-            self._log.warning("%s: %d more times within a minute, from %s", self._what, self._more.total(), ", ".join([*most, *rest]))
+            self._log.warning(
+                "%s: %d more times within a minute, from %s",
+                self._what,
+                self._more.total(),
+                ", ".join([*most, *rest]),
+            )
             self._more.clear()

@@ -1,6 +1,7 @@
 """The permission that each request needs, and the name under which the audit log records it.
 
-Invariant: a request that this table lacks needs an admin. ``JobQueries.job`` then checks the same permission for each job's project.
+Invariant: a request that this table lacks needs an admin. ``JobQueries.job`` then checks the same
+permission for each job's project.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "PUT /uploads/{target}": (RUN, "Upload"),
     "PUT /uploads/{target}/parts/{checksum}": (RUN, ""),
     "DELETE /uploads/{target}": (RUN, "UploadDelete"),
-    **{f"POST /nodes/{{target}}/{verb}": (OPERATE, f"Node{verb.title()}") for verb in ("cordon", "drain", "uncordon", "check", "clear")},
+    **{
+        f"POST /nodes/{{target}}/{verb}": (OPERATE, f"Node{verb.title()}")
+        for verb in ("cordon", "drain", "uncordon", "check", "clear")
+    },
     "GET /nodes/{target}/act": (OPERATE, ""),
     "POST /cluster/reset-breaker": (OPERATE, "BreakerReset"),
     "POST /nodes/-/breaker/reset": (OPERATE, "BreakerReset"),
@@ -65,12 +69,22 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "POST /logout": (VIEW, "Logout"),
     "GET /metrics": (MONITOR, ""),
     **{f"GET /{path}": (ADMINISTER, "") for path in ("users", "audit", "audit/export", "admin")},
-    **{f"GET /{path}": (VIEW, "") for path in ("", "version", "me", "tokens", "usage", "cluster", "uploads", "preemptions")},
+    **{
+        f"GET /{path}": (VIEW, "")
+        for path in ("", "version", "me", "tokens", "usage", "cluster", "uploads", "preemptions")
+    },
     **{f"GET /{path}": (VIEW, "") for path in ("feed", "curves")},
-    **{f"GET /{name}{below}": (VIEW, "") for name in ("jobs", "nodes", "projects") for below in ("", "/{rest:path}")},
+    **{
+        f"GET /{name}{below}": (VIEW, "")
+        for name in ("jobs", "nodes", "projects")
+        for below in ("", "/{rest:path}")
+    },
 }
 CONFIRMATIONS = re.compile(r"/submit|/(jobs|nodes)/[^/]+/")
-_COMPILED = [(key.partition(" ")[0], compile_path(key.partition(" ")[2])[0], rule) for key, rule in TABLE.items()]
+_COMPILED = [
+    (key.partition(" ")[0], compile_path(key.partition(" ")[2])[0], rule)
+    for key, rule in TABLE.items()
+]
 
 
 class AccessRule(NamedTuple):
@@ -81,11 +95,20 @@ class AccessRule(NamedTuple):
 
 
 def find_access_rule(method: str, path: str) -> AccessRule:
-    """Return what a request needs. Paths are matched with the router's own patterns, so that both agree."""
+    """Return what a request needs.
+
+    Paths are matched with the router's own patterns, so that both agree.
+    """
     is_page = not path.startswith(f"{API}/")
     below = path if is_page else path.removeprefix(API)
     for listed, pattern, (permission, action) in _COMPILED:
         confirms = is_page and (method, listed) == ("GET", "POST") and CONFIRMATIONS.match(below)
-        if (listed == method or confirms or (listed, method) == ("GET", "HEAD")) and (match := pattern.match(below)):
-            return AccessRule(permission, "" if confirms else action, (named := match.groupdict()).get("target") or named.get("ref", ""))
+        if (listed == method or confirms or (listed, method) == ("GET", "HEAD")) and (
+            match := pattern.match(below)
+        ):
+            return AccessRule(
+                permission,
+                "" if confirms else action,
+                (named := match.groupdict()).get("target") or named.get("ref", ""),
+            )
     return AccessRule(ADMINISTER, is_listed=False)

@@ -1,7 +1,7 @@
 """Signs and verifies session cookies and login links.
 
-Invariants: every replica with the same token accepts a session until it signs out; a cookie does not reveal the token; changing
-the token ends all sessions.
+Invariants: every replica with the same token accepts a session until it signs out; a cookie does
+not reveal the token; changing the token ends all sessions.
 """
 
 from __future__ import annotations
@@ -31,14 +31,23 @@ class TicketSigner:
     """Random ids with an expiry, signed for one ``purpose``."""
 
     def __init__(self, token: str, purpose: str, lifetime_s: int, clock: WallClock) -> None:
-        self._signer = Signer(token, salt=purpose, key_derivation="hmac", digest_method=hashlib.sha256)
+        self._signer = Signer(
+            token, salt=purpose, key_derivation="hmac", digest_method=hashlib.sha256
+        )
         self._lifetime_s = lifetime_s
         self._clock = clock
 
     def create(self, principal: Principal, current: str | None = None) -> str:
-        """Return a ticket that ends with the principal's token. It keeps the id ``current`` if that belongs to the same token."""
+        """Return a ticket that ends with the principal's token.
+
+        It keeps the id ``current`` if that belongs to the same token.
+        """
         token_id = principal.token.id if principal.token else ""
-        ticket_id = current if current and ticket_token_id(current) == token_id else f"{secrets.token_hex(16)}{token_id}"
+        ticket_id = (
+            current
+            if current and ticket_token_id(current) == token_id
+            else f"{secrets.token_hex(16)}{token_id}"
+        )
         # itsdangerous has timestamps too, but refuses those of a replica whose clock is a second
         # ahead.
         return self._signer.sign(f"{ticket_id}.{self._clock.now() + self._lifetime_s:.0f}").decode()
@@ -64,7 +73,10 @@ class SessionManager(TicketSigner):
         self.cookie = f"keepstep-{hmac.digest(token.encode(), b'cookie name', 'sha256').hex()[:8]}"
 
     def read(self, request: Request) -> str | None:
-        """Return the id of the request's session, or None without a valid cookie. The session may have signed out."""
+        """Return the id of the request's session, or None without a valid cookie.
+
+        The session may have signed out.
+        """
         return self.read_ticket_id(request.cookies.get(self.cookie, ""))
 
     async def active(self, request: Request) -> str | None:
@@ -98,12 +110,18 @@ def ticket_token_id(ticket_id: str) -> str:
 
 
 def get_csrf_value(scope: Scope) -> str:
-    """Return the CSRF value that forms must carry. It is empty with a bearer token, which browsers never send on their own."""
+    """Return the CSRF value that forms must carry.
+
+    It is empty with a bearer token, which browsers never send on their own.
+    """
     return str(scope.get(CSRF, ""))
 
 
 def is_same_origin(headers: Headers) -> bool:
-    """Return whether the browser says that one of our own pages sent the request. SameSite would also admit other ports and subdomains."""
+    """Return whether the browser says that one of our own pages sent the request.
+
+    SameSite would also admit other ports and subdomains.
+    """
     if "sec-fetch-site" in headers:  # only sent over TLS and to loopback
         return headers["sec-fetch-site"] == "same-origin"
     return "origin" in headers and headers["origin"].partition("://")[2] == headers.get("host")

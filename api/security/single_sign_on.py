@@ -1,4 +1,5 @@
-"""Asks an OpenID Connect provider who a browser's user is: the authorization code flow with PKCE, through authlib.
+"""Asks an OpenID Connect provider who a browser's user is: the authorization code flow with PKCE,
+through authlib.
 
 The provider only proves an email address. What its owner may do is in KeepStep's own list of users.
 """
@@ -33,7 +34,9 @@ class SignInError(Exception):
 def _load_authorities() -> ssl.SSLContext:
     """Return those that the environment names, else the usual ones and the system's.
 
-    authlib would load them for each request. That stops the whole server for 50 ms, and anyone can send such requests."""
+    authlib would load them for each request. That stops the whole server for 50 ms, and anyone can
+    send such requests.
+    """
     context = httpx.create_ssl_context()
     if not any(map(os.environ.get, CERTIFICATES)):
         context.load_default_certs()
@@ -54,14 +57,27 @@ class OidcProvider:
             "provider",
             client_id=settings.oidc_client_id,
             client_secret=settings.oidc_client_secret.get_secret_value(),
-            server_metadata_url=f"{settings.oidc_issuer.rstrip('/')}/.well-known/openid-configuration",
-            client_kwargs={"scope": "openid email", "code_challenge_method": "S256", "timeout": ANSWER_S, "verify": _load_authorities()},
+            server_metadata_url=(
+                f"{settings.oidc_issuer.rstrip('/')}/.well-known/openid-configuration"
+            ),
+            client_kwargs={
+                "scope": "openid email",
+                "code_challenge_method": "S256",
+                "timeout": ANSWER_S,
+                "verify": _load_authorities(),
+            },
         )
 
     def slot(self) -> asyncio.Semaphore:
-        """Return the context for ``begin`` and ``email``. Each may hold a socket long after its client has left. Raises Unavailable."""
+        """Return the context for ``begin`` and ``email``.
+
+        Each may hold a socket long after its client has left. Raises Unavailable.
+        """
         if self._slots.locked():
-            raise Unavailable("too many sign-ins are waiting for the identity provider; try again, or sign in with a token")
+            raise Unavailable(
+                "too many sign-ins are waiting for the identity provider; "
+                "try again, or sign in with a token"
+            )
         return self._slots
 
     async def begin(self, request: Request) -> Response:
@@ -74,23 +90,37 @@ class OidcProvider:
         try:
             response: Response = await self._client.authorize_redirect(request, callback)
         except Exception as error:  # of the network, or of an answer that is not a provider's
-            raise Unavailable(f"the identity provider does not answer as expected ({type(error).__name__}); check oidc_issuer") from error
+            raise Unavailable(
+                f"the identity provider does not answer as expected ({type(error).__name__}); "
+                "check oidc_issuer"
+            ) from error
         return response
 
     async def email(self, request: Request) -> str:
-        """Return the verified address of the user whom the provider has sent back. Raises NotSignedIn."""
+        """Return the verified address of the user whom the provider has sent back.
+
+        Raises NotSignedIn.
+        """
         # authlib reports an error before it checks the state, so any link could put its text on our
         # page.
-        if not await self._client.framework.get_state_data(request.session, request.query_params.get("state")):
+        if not await self._client.framework.get_state_data(
+            request.session, request.query_params.get("state")
+        ):
             raise SignInError("this sign-in has expired, or began in another browser; try again")
         try:
             # Checks state, signature, issuer, audience, expiry and nonce.
             token = await self._client.authorize_access_token(request)
             claims: dict[str, Any] = dict(token["userinfo"])
-            if "email" not in claims and (more := await self._client.userinfo(token=token))["sub"] == claims["sub"]:
+            if (
+                "email" not in claims
+                and (more := await self._client.userinfo(token=token))["sub"] == claims["sub"]
+            ):
                 claims = dict(more)
         except Exception as error:  # authlib and its two libraries each have their own
-            raise SignInError(f"the provider's answer was not accepted: {str(error)[:200] or type(error).__name__}") from error
+            raise SignInError(
+                "the provider's answer was not accepted: "
+                f"{str(error)[:200] or type(error).__name__}"
+            ) from error
         email = claims.get("email")
         if not isinstance(email, str) or not email.isascii() or "@" not in email:
             raise SignInError("the provider named no email address")
@@ -107,7 +137,9 @@ class OidcCookieMiddleware:
         self._with_cookie = SessionMiddleware(app, secret, name, FLOW_S, SINGLE_SIGN_ON)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await (self._with_cookie if scope.get("path", "").startswith(SINGLE_SIGN_ON) else self._app)(scope, receive, send)
+        await (
+            self._with_cookie if scope.get("path", "").startswith(SINGLE_SIGN_ON) else self._app
+        )(scope, receive, send)
 
 
 def get_provider(request: Request) -> OidcProvider | None:

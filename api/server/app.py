@@ -1,4 +1,7 @@
-"""The HTTP application: routes, errors, authentication, OpenAPI. Creating it uses neither the database nor the cluster."""
+"""The HTTP application: routes, errors, authentication, OpenAPI.
+
+Creating it uses neither the database nor the cluster.
+"""
 
 from __future__ import annotations
 
@@ -64,11 +67,13 @@ ROUTERS = (
     audit.router,
     login_links.router,
 )
-ABOUT = f"""KeepStep runs training jobs on a cluster and keeps them going when processes, GPUs and nodes fail.
+ABOUT = f"""\
+KeepStep runs training jobs on a cluster and keeps them going when processes, GPUs and nodes fail.
 
 ### From submit to result
 
-Name the server and your token, and pack the code. This is the example in KeepStep's repository, with the defaults of `keepstep up`:
+Name the server and your token, and pack the code. This is the example in KeepStep's repository,
+with the defaults of `keepstep up`:
 
 ```
 {examples.SETUP}
@@ -81,22 +86,36 @@ Submit the job, follow its log until it has ended, and download its model as `mo
 
 ### All calls
 
-- **Authentication:** send `Authorization: Bearer <token>` with every request except `/healthz` and `/readyz`. An admin gives you a
-  token. The first admin's is in the file `token` in the server's state folder. If you are [signed in](/login?next=/docs), calls from
-  this page need no token.
-- **Permissions:** you get 403 if your role does not allow a request, and 404 for a job of a project that you may not view.
+- **Authentication:** send `Authorization: Bearer <token>` with every request except `/healthz` and
+  `/readyz`. An admin gives you a token. The first admin's is in the file `token` in the server's
+  state folder. If you are [signed in](/login?next=/docs), calls from this page need no token.
+- **Permissions:** you get 403 if your role does not allow a request, and 404 for a job of a project
+  that you may not view.
 - **Errors** are `application/problem+json`. `code` is stable, so programs can rely on it.
-- **Lists** return `{{"items": [...], "next_cursor": null}}`. To get the next page, pass `next_cursor` as `cursor`.
+- **Lists** return `{{"items": [...], "next_cursor": null}}`. To get the next page, pass
+  `next_cursor` as `cursor`.
 - **Times** are ISO 8601 in UTC."""
 
 
 def create_app(
-    control: ControlPlane, token: str, *, jobs: bool = True, provider: OidcProvider | None = None, join_gate: JoinGate | None = None
+    control: ControlPlane,
+    token: str,
+    *,
+    jobs: bool = True,
+    provider: OidcProvider | None = None,
+    join_gate: JoinGate | None = None,
 ) -> FastAPI:
-    """Create the application. Every request needs ``token`` or a session, except health checks, the login and the API documentation.
+    """Create the application.
 
-    ``jobs``: False for a process that serves only health checks and metrics. ``provider``: for single sign-on."""
-    app = FastAPI(title="KeepStep", version=version("keepstep"), description=ABOUT, openapi_url=None)
+    Every request needs ``token`` or a session, except health checks, the login and the API
+    documentation.
+
+    ``jobs``: False for a process that serves only health checks and metrics. ``provider``: for
+    single sign-on.
+    """
+    app = FastAPI(
+        title="KeepStep", version=version("keepstep"), description=ABOUT, openapi_url=None
+    )
     app.state.control = control
     app.state.credentials = CredentialVerifier(token, control)
     app.state.provider = provider
@@ -105,13 +124,20 @@ def create_app(
     app.include_router(health.router)
     app.include_router(metrics.router)
     for router in ROUTERS if jobs else ():
-        app.include_router(router, prefix=PREFIX, dependencies=[Depends(refuse_unknown_params)], responses=errors.error_responses(422))
+        app.include_router(
+            router,
+            prefix=PREFIX,
+            dependencies=[Depends(refuse_unknown_params)],
+            responses=errors.error_responses(422),
+        )
     docs.install_docs(app)
     if jobs:
         app.include_router(join.machine_router)
         pages.install_pages(app)
     if provider is not None:
-        app.add_middleware(OidcCookieMiddleware, secret=token, name=f"{app.state.credentials.sessions.cookie}-sso")
+        app.add_middleware(
+            OidcCookieMiddleware, secret=token, name=f"{app.state.credentials.sessions.cookie}-sso"
+        )
     app.add_middleware(AuthMiddleware)  # middleware that is added later runs earlier
     app.add_middleware(SecurityHeaders)
     return app

@@ -1,7 +1,8 @@
-"""Keeps other users, such as jobs, off the port of a root server. Clients send their tokens to whoever listens there.
+"""Keeps other users, such as jobs, off the port of a root server.
 
-A guard is a bound socket that never listens, so the port refuses connections as a free one does. With SO_REUSEPORT, only sockets of the
-same user can bind beside it. The embedded cluster holds the guards while the server is down.
+Clients send their tokens to whoever listens there. A guard is a bound socket that never listens, so
+the port refuses connections as a free one does. With SO_REUSEPORT, only sockets of the same user
+can bind beside it. The embedded cluster holds the guards while the server is down.
 """
 
 from __future__ import annotations
@@ -28,11 +29,16 @@ def bind_beside_guards(listener: socket.socket, place: tuple[object, ...]) -> No
 
 
 def refuse_other_listeners(listener: socket.socket) -> None:
-    """Raise OSError if another socket listens at this one's address. With SO_REUSEPORT, the kernel would split the clients between them."""
+    """Raise OSError if another socket listens at this one's address.
+
+    With SO_REUSEPORT, the kernel would split the clients between them.
+    """
     if not listener.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT):
         return
     host, port = listener.getsockname()[:2]
-    places = [one.laddr for one in psutil.net_connections("tcp") if one.status == psutil.CONN_LISTEN]
+    places = [
+        one.laddr for one in psutil.net_connections("tcp") if one.status == psutil.CONN_LISTEN
+    ]
     hosts = [place.ip for place in places if place and place.port == port]
     overlapping = [other for other in hosts if other == host or WILDCARDS & {other, host}]
     own = listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
@@ -42,20 +48,31 @@ def refuse_other_listeners(listener: socket.socket) -> None:
 
 @contextmanager
 def guard_port(listener: socket.socket) -> Iterator[list[int]]:
-    """As root, guard the listener's port at its address and those of ``localhost``. Yield the guards' descriptors."""
+    """As root, guard the listener's port at its address and those of ``localhost``.
+
+    Yield the guards' descriptors.
+    """
     own, port = listener.getsockname()[:2]
     hosts = (own, "127.0.0.1", "::" if own in WILDCARDS else "::1") if os.geteuid() == 0 else ()
     with ExitStack() as stack:
         guards = []
         for host in dict.fromkeys(hosts):
             try:
-                guard = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET))
+                guard = stack.enter_context(
+                    socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+                )
                 _bind_guard(guard, (host, port))
                 guards.append(guard.fileno())
             except OSError as error:
                 # Without IPv6, no job can listen there either.
                 if error.errno != errno.EAFNOSUPPORT:
-                    log.warning("cannot reserve port %d of %s, so another program may get the tokens sent there: %s", port, host, error)
+                    log.warning(
+                        "cannot reserve port %d of %s, so another program may get the tokens "
+                        "sent there: %s",
+                        port,
+                        host,
+                        error,
+                    )
         yield guards
 
 

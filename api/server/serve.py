@@ -59,7 +59,10 @@ class StartupInterrupt(BaseException):
 
 
 class HttpServer(uvicorn.Server):
-    """Calls ``ready`` when it accepts requests, and leaves signals to its caller. Pass the sockets to ``serve``."""
+    """Calls ``ready`` when it accepts requests, and leaves signals to its caller.
+
+    Pass the sockets to ``serve``.
+    """
 
     def __init__(self, config: uvicorn.Config, ready: Callable[[], None]) -> None:
         self._wake: Callable[[], object] = lambda: None
@@ -92,7 +95,9 @@ class HttpServer(uvicorn.Server):
             self._wake()
 
     async def main_loop(self) -> None:
-        """Wake only to renew the Date header. uvicorn would also look at ``should_exit`` ten times per second."""
+        """Wake only to renew the Date header. uvicorn would also look at ``should_exit`` ten times
+        per second.
+        """
         loop = asyncio.get_running_loop()
         due = asyncio.Event()
         self._wake = partial(loop.call_soon_threadsafe, due.set)
@@ -116,7 +121,10 @@ def serve(
     as_service: bool = False,
     say: Callable[[str], None] = log.info,
 ) -> int | None:
-    """Run a server until a signal arrives, and return that. For other arguments and errors see ``bootstrap.run_control_plane``."""
+    """Run a server until a signal arrives, and return that.
+
+    For other arguments and errors see ``bootstrap.run_control_plane``.
+    """
     prepare_state_dir(settings.state_dir)
     servers: list[HttpServer] = []
     name = server_record.RECONCILER if role is ServerRole.RECONCILER else server_record.SERVER
@@ -135,22 +143,42 @@ def serve(
         token = access_token(settings)
         address = _format_url(settings.host, listener, "https" if tls else "http")
         control = stack.enter_context(
-            bootstrap.run_control_plane(settings, role, nodes, gpus_per_node, guards, adopts_storage=adopts_storage, say=say)
+            bootstrap.run_control_plane(
+                settings, role, nodes, gpus_per_node, guards, adopts_storage=adopts_storage, say=say
+            )
         )
-        gate = JoinGate(settings, control, address, partial(embedded_cluster.find_cluster, settings.state_dir), as_service)
+        gate = JoinGate(
+            settings,
+            control,
+            address,
+            partial(embedded_cluster.find_cluster, settings.state_dir),
+            as_service,
+        )
 
         def announce() -> None:
             stack.enter_context(
                 server_record.publish_record(
-                    settings.state_dir, address, token, name, str(settings.tls_certificate.absolute() if settings.tls_certificate else "")
+                    settings.state_dir,
+                    address,
+                    token,
+                    name,
+                    str(settings.tls_certificate.absolute() if settings.tls_certificate else ""),
                 )
             )
             ready(address, gate.invite() if settings.cluster_host else None)
 
         provider = OidcProvider(settings) if settings.oidc_issuer else None
-        app = create_app(control, token, jobs=role is not ServerRole.RECONCILER, provider=provider, join_gate=gate)
+        app = create_app(
+            control,
+            token,
+            jobs=role is not ServerRole.RECONCILER,
+            provider=provider,
+            join_gate=gate,
+        )
         timer = {"callback_notify": _collect_garbage, "timeout_notify": COLLECT_S}
-        config = connections.build_uvicorn_config(app, timeout_graceful_shutdown=DRAIN_S, **timer, **tls)
+        config = connections.build_uvicorn_config(
+            app, timeout_graceful_shutdown=DRAIN_S, **timer, **tls
+        )
         servers.append(HttpServer(config, announce))
         stay_responsive()
         asyncio.run(servers[0].serve(sockets=[listener]))
@@ -163,7 +191,10 @@ async def _collect_garbage() -> None:
 
 
 def stay_responsive() -> None:
-    """Keep responses fast while the reconciler computes. Call this once, after all parts of the server exist."""
+    """Keep responses fast while the reconciler computes.
+
+    Call this once, after all parts of the server exist.
+    """
     # These objects live forever. Scanning them again would delay responses by 70 ms per garbage
     # collection.
     gc.collect()
@@ -196,9 +227,14 @@ def _handle_stop_signals(servers: list[HttpServer]) -> Iterator[None]:
 
 @contextmanager
 def _reserve_port(settings: ServerSettings) -> Iterator[socket.socket]:
-    """Reserve the port. This happens first, so that a port in use is reported at once. Raises SettingsError."""
+    """Reserve the port.
+
+    This happens first, so that a port in use is reported at once. Raises SettingsError.
+    """
     with _explaining_errors(settings.host, settings.port):
-        family, _, _, _, place = socket.getaddrinfo(settings.host, settings.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+        family, _, _, _, place = socket.getaddrinfo(
+            settings.host, settings.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )[0]
         listener = socket.socket(family, socket.SOCK_STREAM)
         _set_port_sharing(listener, True)
         try:
@@ -218,12 +254,15 @@ def _explaining_errors(host: str, port: int) -> Iterator[None]:
         yield
     except OSError as error:
         raise SettingsError(
-            f"port: cannot listen on {host}:{port} ({error.strerror}); choose another with --port, or 0 for a free one"
+            f"port: cannot listen on {host}:{port} ({error.strerror}); "
+            "choose another with --port, or 0 for a free one"
         ) from error
 
 
 def _set_port_sharing(listener: socket.socket, shared: bool) -> None:
-    """Allow or forbid other sockets on this port that do not listen, such as closed connections of a previous server."""
+    """Allow or forbid other sockets on this port that do not listen, such as closed connections of
+    a previous server.
+    """
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, shared)
 
 
@@ -235,7 +274,10 @@ def _tls_options(settings: ServerSettings) -> dict[str, Any]:
     try:
         context.load_cert_chain(settings.tls_certificate, settings.tls_key, password="")
     except OSError as error:
-        text = f"tls_certificate: cannot be used with its key ({error}); give both in PEM format, and the key without a password"
+        text = (
+            f"tls_certificate: cannot be used with its key ({error}); "
+            "give both in PEM format, and the key without a password"
+        )
         raise SettingsError(text) from error
     return {"http": partial(TlsConnection, context, {})}
 
@@ -244,8 +286,9 @@ def _warn_if_open(listener: socket.socket) -> None:
     place = listener.getsockname()[0]
     if not ip_address(place).is_loopback:
         warning = (
-            f"the server listens on {place} without TLS, so anyone in this network can read the token. Set tls_certificate, or listen on "
-            "127.0.0.1 behind a proxy with TLS: see docs/how-to/security.md"
+            f"the server listens on {place} without TLS, so anyone in this network can read the "
+            "token. Set tls_certificate, or listen on 127.0.0.1 behind a proxy with TLS: "
+            "see docs/how-to/security.md"
         )
         log.warning(warning)
         print(f"warning: {warning}", file=sys.stderr, flush=True)
@@ -258,13 +301,24 @@ def _format_url(host: str, listener: socket.socket, scheme: str) -> str:
 
 
 class JsonLineFormatter(JsonFormatter):
-    """Writes one JSON object per line: at (UTC), level, logger, message, exc_info, and if known job, attempt, generation, rank."""
+    """Writes one JSON object per line: at (UTC), level, logger, message, exc_info, and if known
+    job, attempt, generation, rank.
+    """
 
     def __init__(self) -> None:
-        super().__init__("{levelname}{name}{message}", style="{", timestamp="at", rename_fields={"levelname": "level", "name": "logger"})
+        super().__init__(
+            "{levelname}{name}{message}",
+            style="{",
+            timestamp="at",
+            rename_fields={"levelname": "level", "name": "logger"},
+        )
 
     def process_log_record(self, log_data: dict[str, Any]) -> dict[str, Any]:
-        return {name: value for name, value in super().process_log_record(log_data).items() if value is not None}
+        return {
+            name: value
+            for name, value in super().process_log_record(log_data).items()
+            if value is not None
+        }
 
 
 class PrivateLogHandler(logging.handlers.RotatingFileHandler):

@@ -1,6 +1,7 @@
 """Serves TLS within the limits of ``api.http.connections``, and makes our own certificate.
 
-With uvicorn's own TLS, a connection counts only after its handshake. Clients that never finish one could take all file descriptors.
+With uvicorn's own TLS, a connection counts only after its handshake. Clients that never finish one
+could take all file descriptors.
 """
 
 from __future__ import annotations
@@ -36,9 +37,14 @@ PendingHandshakes = dict[asyncio.Future[None], asyncio.Transport]  # unfinished,
 
 
 class TlsConnection(SSLProtocol):
-    """Encrypts one ``ClientConnection``. ``handshakes``: shared by all connections of a server. ``arguments``: from uvicorn."""
+    """Encrypts one ``ClientConnection``.
 
-    def __init__(self, context: ssl.SSLContext, handshakes: PendingHandshakes, **arguments: Any) -> None:
+    ``handshakes``: shared by all connections of a server. ``arguments``: from uvicorn.
+    """
+
+    def __init__(
+        self, context: ssl.SSLContext, handshakes: PendingHandshakes, **arguments: Any
+    ) -> None:
         loop = asyncio.get_running_loop()
         self._http = connections.ClientConnection(**arguments)
         self._handshakes = handshakes
@@ -48,7 +54,10 @@ class TlsConnection(SSLProtocol):
 
     @property
     def max_size(self) -> int:  # type: ignore[override]
-        """Bytes per read. ``ClientConnection`` sets that on its transport, where TLS would ignore it."""
+        """Bytes per read.
+
+        ``ClientConnection`` sets that on its transport, where TLS would ignore it.
+        """
         return getattr(self._http.transport, "max_size", HANDSHAKE_BYTES)
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -78,7 +87,9 @@ def ensure_certificate(settings: ServerSettings) -> ServerSettings:
     if not (key_path.exists() and _matches_host(certificate_path, host)):
         key = ec.generate_private_key(ec.SECP256R1())
         certificate_path.unlink(missing_ok=True)  # or a crash would leave it beside another key
-        replace_private(key_path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        replace_private(
+            key_path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        )
         replace_private(certificate_path, _sign(key, host))
     return settings.model_copy(update={"tls_certificate": certificate_path, "tls_key": key_path})
 
@@ -86,7 +97,10 @@ def ensure_certificate(settings: ServerSettings) -> ServerSettings:
 def _matches_host(path: Path, host: x509.GeneralName) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
-        return host in certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return (
+            host
+            in certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        )
     except (FileNotFoundError, ValueError, x509.ExtensionNotFound):
         return False
 
@@ -95,7 +109,11 @@ def _sign(key: ec.EllipticCurvePrivateKey, host: x509.GeneralName) -> bytes:
     builder = x509.CertificateBuilder().serial_number(x509.random_serial_number())
     builder = builder.issuer_name(_NAME).subject_name(_NAME).public_key(key.public_key())
     builder = builder.not_valid_before(_VALID_FROM).not_valid_after(_VALID_UNTIL)
-    builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+    builder = builder.add_extension(
+        x509.BasicConstraints(ca=False, path_length=None), critical=True
+    )
     builder = builder.add_extension(x509.SubjectAlternativeName([host]), critical=False)
-    builder = builder.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+    builder = builder.add_extension(
+        x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False
+    )
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)

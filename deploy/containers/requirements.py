@@ -1,4 +1,7 @@
-"""Print what KeepStep's two packages depend on, so that an image can install it before the code: ``requirements.py [EXTRA ...]``."""
+"""Print what KeepStep's two packages depend on, so that an image can install it before the code.
+
+Usage: ``requirements.py [EXTRA ...]``.
+"""
 
 import sys
 import tomllib

@@ -1,4 +1,7 @@
-"""Puts the top folders of the repository into the server's wheel. An editable install reads them in place instead."""
+"""Puts the top folders of the repository into the server's wheel.
+
+An editable install reads them in place instead.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -18,4 +21,6 @@ class TopFolders(BuildHookInterface):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version != "editable":
             repository = Path(self.root).parents[1]
-            build_data["force_include"] = {str(repository / source): target for source, target in CONTENTS.items()}
+            build_data["force_include"] = {
+                str(repository / source): target for source, target in CONTENTS.items()
+            }

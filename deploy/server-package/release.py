@@ -1,6 +1,9 @@
-"""Build both wheels and the source archive into a folder: ``python deploy/server-package/release.py dist``.
+"""Build both wheels and the source archive into a folder.
 
-In a checkout, the extra ``server`` points to a path. Packages for other machines must name the version instead, so we build from a copy.
+Usage: ``python deploy/server-package/release.py dist``.
+
+In a checkout, the extra ``server`` points to a path. Packages for other machines must name the
+version instead, so we build from a copy.
 """
 
 import re
@@ -26,7 +29,12 @@ def build(output: Path) -> None:
 
 
 def _left_out(_: str, names: list[str]) -> list[str]:
-    return [name for name in names if name in ("build", "dist", "__pycache__") or (name.startswith(".") and name != ".gitignore")]
+    return [
+        name
+        for name in names
+        if name in ("build", "dist", "__pycache__")
+        or (name.startswith(".") and name != ".gitignore")
+    ]
 
 
 if __name__ == "__main__":

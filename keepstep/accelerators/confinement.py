@@ -1,4 +1,7 @@
-"""Keeps a job's variables from selecting GPUs that the job was not given. PURE. A script can still change its own environment."""
+"""Keeps a job's variables from selecting GPUs that the job was not given.
+
+PURE. A script can still change its own environment.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,23 @@ _NONE = ("", "-1")
 
 
 def assigned_gpus(gpus: int, node: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that list the ``gpus`` GPUs of a job. ``node``: the environment of its agent."""
+    """Return the variables that list the ``gpus`` GPUs of a job.
+
+    ``node``: the environment of its agent.
+    """
     if not gpus:
         return dict(NO_GPUS)  # Ray hides no GPU from an actor that has none
     # Ray's order is random, so a local rank would get another GPU in each attempt.
-    return {name: ",".join(sorted(node[name].split(","), key=lambda gpu: (len(gpu), gpu))) for name in NO_GPUS if name in node}
+    return {
+        name: ",".join(sorted(node[name].split(","), key=lambda gpu: (len(gpu), gpu)))
+        for name in NO_GPUS
+        if name in node
+    }
 
 
-def confine_variables(of_job: Mapping[str, str], gpus: int, node: Mapping[str, str]) -> dict[str, str]:
+def confine_variables(
+    of_job: Mapping[str, str], gpus: int, node: Mapping[str, str]
+) -> dict[str, str]:
     """Return a job's variables, changed so that they choose only among its own GPUs."""
     ignored = _RENUMBERING | (node.keys() & _OTHER_SELECTORS)
     confined = {name: value for name, value in of_job.items() if name not in ignored}
@@ -35,13 +47,21 @@ def confine_variables(of_job: Mapping[str, str], gpus: int, node: Mapping[str, s
 
 
 def confinement_caveat(of_job: Mapping[str, str], gpus: int) -> str:
-    """Return what the submitter should know if a variable will not have the effect that it asks for; else an empty text."""
+    """Return what the submitter should know if a variable will not have the effect that it asks
+    for; else an empty text.
+    """
     positions = set(map(str, range(gpus)))
     for name, value in of_job.items():
         if name in _RENUMBERING and value != NUMBERING.get(name):
-            return f"KeepStep ignores {name}, because it could select the GPUs of other jobs. Use {' or '.join(NO_GPUS)}"
+            return (
+                f"KeepStep ignores {name}, because it could select the GPUs of other jobs. "
+                f"Use {' or '.join(NO_GPUS)}"
+            )
         if name in NO_GPUS and not positions.issuperset(_split(value)):
-            return f"{name} only chooses among the job's own GPUs, counted from 0. For more than {gpus}, raise resources.gpus_per_node"
+            return (
+                f"{name} only chooses among the job's own GPUs, counted from 0. "
+                f"For more than {gpus}, raise resources.gpus_per_node"
+            )
     return ""
 
 
@@ -50,7 +70,10 @@ def _split(listed: str) -> list[str]:
 
 
 def _choose(wanted: list[str], own: list[str]) -> list[str]:
-    """``wanted``: names of own GPUs, or else positions among them. If none fits, return all, or the job would train on the CPU."""
+    """``wanted``: names of own GPUs, or else positions among them.
+
+    If none fits, return all, or the job would train on the CPU.
+    """
     if set(wanted) <= set(own):
         return wanted
     by_position = {str(position): gpu for position, gpu in enumerate(own)}

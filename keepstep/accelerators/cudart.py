@@ -1,4 +1,7 @@
-"""Calls of the CUDA or HIP runtime that PyTorch has no device-neutral function for. Only ranks make them, so torch is loaded by then."""
+"""Calls of the CUDA or HIP runtime that PyTorch has no device-neutral function for.
+
+Only ranks make them, so torch is loaded by then.
+"""
 
 from __future__ import annotations
 

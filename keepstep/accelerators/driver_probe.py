@@ -1,6 +1,8 @@
-"""A program that asks a GPU driver for its number of GPUs. It prints that number, or the driver's error, or nothing without that driver.
+"""A program that asks a GPU driver for its number of GPUs.
 
-Arguments: the library, and its functions that start it, count GPUs and describe an error. It imports nothing of KeepStep.
+It prints that number, or the driver's error, or nothing without that driver. Arguments: the
+library, and its functions that start it, count GPUs and describe an error. It imports nothing of
+KeepStep.
 """
 
 import ctypes

@@ -1,4 +1,7 @@
-"""The error texts of GPU libraries, each with its meaning and its source. The vendor's row says which of them apply."""
+"""The error texts of GPU libraries, each with its meaning and its source.
+
+The vendor's row says which of them apply.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,11 @@ class ErrorText(NamedTuple):
 
 
 class ErrorTextSource(NamedTuple):
-    """Texts of one origin. They count only right after the pattern ``before``, because some are as common as "unknown error"."""
+    """Texts of one origin.
+
+    They count only right after the pattern ``before``, because some are as common as "unknown
+    error".
+    """
 
     name: str
     before: str
@@ -60,15 +67,29 @@ CUDA = ErrorTextSource(
     r"(?:CUDA|Cuda|\bcuda[A-Z ]).*[:'] ?",
     (
         *_CUDA_AND_HIP,
-        ErrorText("uncorrectable NVLink error detected during the execution", GpuFault.HARDWARE, 220),
-        ErrorText("Invalid access of peer GPU memory over nvlink or a hardware error", GpuFault.HARDWARE, 226),
+        ErrorText(
+            "uncorrectable NVLink error detected during the execution", GpuFault.HARDWARE, 220
+        ),
+        ErrorText(
+            "Invalid access of peer GPU memory over nvlink or a hardware error",
+            GpuFault.HARDWARE,
+            226,
+        ),
         ErrorText("system not yet initialized", GpuFault.HARDWARE, 802),
-        ErrorText("system has unsupported display driver / cuda driver combination", GpuFault.HARDWARE, 803),
+        ErrorText(
+            "system has unsupported display driver / cuda driver combination",
+            GpuFault.HARDWARE,
+            803,
+        ),
         ErrorText("CUDA driver is a stub library", GpuFault.USER, 34),
-        ErrorText("CUDA driver version is insufficient for CUDA runtime version", GpuFault.USER, 35),
+        ErrorText(
+            "CUDA driver version is insufficient for CUDA runtime version", GpuFault.USER, 35
+        ),
         # A rank that was given GPUs also asks the driver.
         ErrorText("no CUDA-capable device is detected", GpuFault.USER, 100),
-        ErrorText("the provided PTX was compiled with an unsupported toolchain.", GpuFault.USER, 222),
+        ErrorText(
+            "the provided PTX was compiled with an unsupported toolchain.", GpuFault.USER, 222
+        ),
         ErrorText("an illegal instruction was encountered", GpuFault.USER, 715),
         ErrorText("misaligned address", GpuFault.USER, 716),
         ErrorText("forward compatibility was attempted on non supported HW", GpuFault.USER, 804),
@@ -79,8 +100,15 @@ CUDA_DRIVER = ErrorTextSource(
     "cuda.h",
     "",
     (  # TensorFlow and JAX print these names
-        *_texts(GpuFault.HARDWARE, "CUDA_ERROR_ECC_UNCORRECTABLE", "CUDA_ERROR_NVLINK_UNCORRECTABLE", "CUDA_ERROR_CONTAINED"),
-        *_texts(GpuFault.HARDWARE, "CUDA_ERROR_SYSTEM_NOT_READY", "CUDA_ERROR_SYSTEM_DRIVER_MISMATCH"),
+        *_texts(
+            GpuFault.HARDWARE,
+            "CUDA_ERROR_ECC_UNCORRECTABLE",
+            "CUDA_ERROR_NVLINK_UNCORRECTABLE",
+            "CUDA_ERROR_CONTAINED",
+        ),
+        *_texts(
+            GpuFault.HARDWARE, "CUDA_ERROR_SYSTEM_NOT_READY", "CUDA_ERROR_SYSTEM_DRIVER_MISMATCH"
+        ),
         *_texts(GpuFault.STALLED_GPU, "CUDA_ERROR_LAUNCH_FAILED", "CUDA_ERROR_UNKNOWN"),
         *_texts(GpuFault.USER, "CUDA_ERROR_ASSERT", "CUDA_ERROR_ILLEGAL_ADDRESS"),
         *_texts(GpuFault.MEMORY, "CUDA_ERROR_OUT_OF_MEMORY"),
@@ -94,7 +122,9 @@ CUDA_OTHERS = ErrorTextSource(
         *_texts(GpuFault.STALLED_GPU, "CUDA unknown error"),
         *_texts(GpuFault.USER, "] Assertion `"),
         *_texts(GpuFault.MEMORY, "CUDA out of memory", "CUBLAS_STATUS_ALLOC_FAILED"),
-        *_texts(GpuFault.UNKNOWN, "CUDNN_STATUS_EXECUTION_FAILED", "CUDA error: ", "CUDA driver error: "),
+        *_texts(
+            GpuFault.UNKNOWN, "CUDNN_STATUS_EXECUTION_FAILED", "CUDA error: ", "CUDA driver error: "
+        ),
     ),
 )
 HIP = ErrorTextSource(
@@ -110,9 +140,15 @@ ROCR = ErrorTextSource(
     "ROCr's fault handlers, core/runtime/runtime.cpp",
     r"by GPU node-.*",
     (
-        *_texts(GpuFault.HARDWARE, "reason :ECC", "Reason: DRAM ECC failure", "Reason: SRAM ECC failure"),
+        *_texts(
+            GpuFault.HARDWARE, "reason :ECC", "Reason: DRAM ECC failure", "Reason: SRAM ECC failure"
+        ),
         *_texts(GpuFault.STALLED_GPU, "reason :GPU Hang"),
-        *_texts(GpuFault.USER, "Reason: Page not present or supervisor privilege", "Reason: Write access to a read-only page"),
+        *_texts(
+            GpuFault.USER,
+            "Reason: Page not present or supervisor privilege",
+            "Reason: Write access to a read-only page",
+        ),
         *_texts(GpuFault.UNKNOWN, "Reason: "),
     ),
 )
@@ -122,7 +158,12 @@ HIP_OTHERS = ErrorTextSource(
     (
         # Its text speaks of hardware, but a failed assert causes it.
         *_texts(GpuFault.USER, "HSA_STATUS_ERROR_EXCEPTION"),
-        *_texts(GpuFault.USER, "HSA_STATUS_ERROR_MEMORY_APERTURE_VIOLATION", "HSA_STATUS_ERROR_MEMORY_FAULT", "Device-side assertion `"),
+        *_texts(
+            GpuFault.USER,
+            "HSA_STATUS_ERROR_MEMORY_APERTURE_VIOLATION",
+            "HSA_STATUS_ERROR_MEMORY_FAULT",
+            "Device-side assertion `",
+        ),
         *_texts(GpuFault.MEMORY, "HSA_STATUS_ERROR_OUT_OF_RESOURCES", "HIP out of memory"),
         *_texts(GpuFault.UNKNOWN, "HSA_STATUS_ERROR", "HIP error: "),
     ),
@@ -148,17 +189,33 @@ PROCESS_GROUP = ErrorTextSource(
         # Older and newer NCCL.
         *_texts(GpuFault.USER, "Duplicate GPU detected", "Multiple Ranks are using the same GPU"),
         *_texts(GpuFault.LOST_PEER, "ncclRemoteError"),
-        *_texts(GpuFault.TIMEOUT, "Watchdog caught collective operation timeout", "collective timeout or exception"),
+        *_texts(
+            GpuFault.TIMEOUT,
+            "Watchdog caught collective operation timeout",
+            "collective timeout or exception",
+        ),
         *_texts(GpuFault.UNKNOWN, "ProcessGroupNCCL watchdog hang"),
         *_texts(GpuFault.UNLISTED, "watchdog thread terminated with exception", "DistBackendError"),
     ),
 )
 NODE_LACKS_GPUS = "The node's GPU driver fails"
-KEEPSTEP = ErrorTextSource("keepstep/frameworks/gpu_presence.py", "", _texts(GpuFault.HARDWARE, NODE_LACKS_GPUS))
+KEEPSTEP = ErrorTextSource(
+    "keepstep/frameworks/gpu_presence.py", "", _texts(GpuFault.HARDWARE, NODE_LACKS_GPUS)
+)
 
 # Parts of the lines with which a library ends a process.
 # After it loses one peer, on the unfinished write to another.
 ABORTED_BY_GLOO = "throwing an instance of 'gloo::IoException'"
-_ABORTS = ("watchdog thread terminated with exception: ", "Terminating the process after attempting to dump debug info", "  what():  ")
+_ABORTS = (
+    "watchdog thread terminated with exception: ",
+    "Terminating the process after attempting to dump debug info",
+    "  what():  ",
+)
 CUDA_ABORTS = (*_ABORTS, "] Assertion `", "Error polling for event status: ")
-HIP_ABORTS = (*_ABORTS, "Device-side assertion `", "Memory access fault by GPU node-", "HW Exception by GPU node-", "borting with error : ")
+HIP_ABORTS = (
+    *_ABORTS,
+    "Device-side assertion `",
+    "Memory access fault by GPU node-",
+    "HW Exception by GPU node-",
+    "borting with error : ",
+)

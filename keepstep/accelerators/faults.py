@@ -10,7 +10,12 @@ from keepstep.accelerators.vendors import VENDORS
 
 _SOURCES = dict.fromkeys(source for vendor in VENDORS for source in vendor.errors)
 _ROWS = sorted(
-    ((row, re.compile(source.before + re.escape(row.text))) for source in _SOURCES for row in source.texts), key=lambda each: each[0].fault
+    (
+        (row, re.compile(source.before + re.escape(row.text)))
+        for source in _SOURCES
+        for row in source.texts
+    ),
+    key=lambda each: each[0].fault,
 )
 
 

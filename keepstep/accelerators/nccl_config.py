@@ -1,4 +1,7 @@
-"""Reads NCCL's configuration files. A variable overrides them, so KeepStep must not set one that the operator has set there."""
+"""Reads NCCL's configuration files.
+
+A variable overrides them, so KeepStep must not set one that the operator has set there.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,14 @@ from collections.abc import Mapping
 from pathlib import Path
 
 
-def configures_interface(env: Mapping[str, str], folder: Path = Path(), in_container: bool = False) -> bool:
-    """Return whether a file names the network interface for a process with ``env`` that runs in ``folder``.
+def configures_interface(
+    env: Mapping[str, str], folder: Path = Path(), in_container: bool = False
+) -> bool:
+    """Return whether a file names the network interface for a process with ``env`` that runs in
+    ``folder``.
 
-    ``in_container``: the process does not see the node's own files."""
+    ``in_container``: the process does not see the node's own files.
+    """
     named = env.get("NCCL_CONF_FILE")
     files = [folder / named] if named else []
     if not in_container:

@@ -1,6 +1,7 @@
 """The table of GPU vendors: everything that depends on a vendor is in its row.
 
-An accelerator without a row, such as Intel's XPU, still gets its device, its backend and its random state, because PyTorch provides those.
+An accelerator without a row, such as Intel's XPU, still gets its device, its backend and its random
+state, because PyTorch provides those.
 """
 
 from __future__ import annotations
@@ -57,7 +58,14 @@ NVIDIA = GpuVendor(
     numbering=(("CUDA_DEVICE_ORDER", "PCI_BUS_ID"),),  # by default, CUDA puts the fastest first
     driver=("libcuda.so.1", "cuInit", "cuDeviceGetCount", "cuGetErrorString"),
     queues="CUDA_DEVICE_MAX_CONNECTIONS",
-    errors=(texts.KEEPSTEP, texts.CUDA, texts.CUDA_DRIVER, texts.NCCL, texts.CUDA_OTHERS, texts.PROCESS_GROUP),
+    errors=(
+        texts.KEEPSTEP,
+        texts.CUDA,
+        texts.CUDA_DRIVER,
+        texts.NCCL,
+        texts.CUDA_OTHERS,
+        texts.PROCESS_GROUP,
+    ),
     aborts=texts.CUDA_ABORTS,
     probe="nvml",
     kernel_module="nvidia",
@@ -73,7 +81,14 @@ AMD = GpuVendor(
     driver=("libamdhip64.so", "hipInit", "hipGetDeviceCount", "hipDrvGetErrorString"),
     runtime_file="/dev/kfd",
     queues="GPU_MAX_HW_QUEUES",
-    errors=(texts.KEEPSTEP, texts.HIP, texts.ROCR, texts.NCCL, texts.HIP_OTHERS, texts.PROCESS_GROUP),
+    errors=(
+        texts.KEEPSTEP,
+        texts.HIP,
+        texts.ROCR,
+        texts.NCCL,
+        texts.HIP_OTHERS,
+        texts.PROCESS_GROUP,
+    ),
     aborts=texts.HIP_ABORTS,
     probe="amdgpu",
     kernel_module="amdgpu",
@@ -86,8 +101,13 @@ VISIBILITY = tuple(name for vendor in VENDORS for name in (vendor.visible, *vend
 
 
 def detect_vendor() -> GpuVendor | None:
-    """Return the vendor whose driver this machine has. The first row wins: AMD's driver also serves the graphics of its CPUs."""
-    return next((vendor for vendor in VENDORS if any(map(os.path.exists, vendor.driver_files))), None)
+    """Return the vendor whose driver this machine has.
+
+    The first row wins: AMD's driver also serves the graphics of its CPUs.
+    """
+    return next(
+        (vendor for vendor in VENDORS if any(map(os.path.exists, vendor.driver_files))), None
+    )
 
 
 def listed_gpus(env: Mapping[str, str]) -> str:
@@ -96,7 +116,12 @@ def listed_gpus(env: Mapping[str, str]) -> str:
 
 
 def identify_gpus(vendor: GpuVendor, env: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the GPUs that ``env`` selects, as numbers or UUIDs. Leave out numbers that may differ from those of the vendor's probe."""
+    """Return the GPUs that ``env`` selects, as numbers or UUIDs.
+
+    Leave out numbers that may differ from those of the vendor's probe.
+    """
     names = [name.strip() for name in env.get(vendor.visible, "").split(",")]
     same_order = all(env.get(name) == value for name, value in vendor.numbering)
-    return tuple(name for name in names if name.startswith("GPU-") or (same_order and name.isdecimal()))
+    return tuple(
+        name for name in names if name.startswith("GPU-") or (same_order and name.isdecimal())
+    )

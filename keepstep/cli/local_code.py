@@ -15,27 +15,45 @@ if TYPE_CHECKING:
 
 
 def describe_old_code(retry: Job) -> str | None:
-    """Return a remark for a retry that got no new code. Return None if it has no code, or if the current folder has the same."""
+    """Return a remark for a retry that got no new code.
+
+    Return None if it has no code, or if the current folder has the same.
+    """
     bundle = retry["spec"]["bundle"]
     if bundle is None:
         return None
     local = _hash_current_folder(retry["spec"]["command"])
     if local == bundle:
         return None
-    start_over = f"run `keepstep cancel {retry['id']}`, then repeat the retry as `keepstep retry {retry['parent']} --working-dir"
+    start_over = (
+        f"run `keepstep cancel {retry['id']}`, then repeat the retry as `keepstep retry "
+        f"{retry['parent']} --working-dir"
+    )
     if local is None:
         return f"the retry runs the job's old code. If you have changed it, {start_over} FOLDER`"
-    return f"warning: this folder differs from the job's upload, and the retry runs the old code. To use your changes, {start_over} .`"
+    return (
+        "warning: this folder differs from the job's upload, and the retry runs the old code. "
+        f"To use your changes, {start_over} .`"
+    )
 
 
 def describe_old_settings(retry: Job) -> str:
-    """Return a remark for a retry that got new code. Its folder may also have an edited job file."""
+    """Return a remark for a retry that got new code.
+
+    Its folder may also have an edited job file.
+    """
     command = shlex.join(retry["spec"]["command"])
-    return f"the retry runs `{command}` with your new code. It reads no job file, so change settings with --set FIELD=VALUE"
+    return (
+        f"the retry runs `{command}` with your new code. "
+        "It reads no job file, so change settings with --set FIELD=VALUE"
+    )
 
 
 def _hash_current_folder(command: list[str]) -> str | None:
-    """Return the SHA-256 of the folder as a bundle. None if it has no file of ``command``: it could be any folder, of any size."""
+    """Return the SHA-256 of the folder as a bundle.
+
+    None if it has no file of ``command``: it could be any folder, of any size.
+    """
     if not any(os.path.isfile(word) for word in command if not os.path.isabs(word)):
         return None
     try:

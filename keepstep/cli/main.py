@@ -1,6 +1,7 @@
 """The command `keepstep`.
 
-Invariant: errors go to stderr, one line for each problem, or with --json as the REST API's problem object. A traceback is a bug.
+Invariant: errors go to stderr, one line for each problem, or with --json as the REST API's problem
+object. A traceback is a bug.
 """
 
 from __future__ import annotations
@@ -43,9 +44,33 @@ from keepstep.cli.output import show, terminal
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
 SECTIONS = {
-    "Jobs": ("run", "submit", "plan", "ls", "wait", "cancel", "suspend", "resume", "set", "retry", "delete", "open"),
+    "Jobs": (
+        "run",
+        "submit",
+        "plan",
+        "ls",
+        "wait",
+        "cancel",
+        "suspend",
+        "resume",
+        "set",
+        "retry",
+        "delete",
+        "open",
+    ),
     "Decide with numbers": ("study", "report", "usage"),
-    "Look inside a job": ("get", "logs", "events", "incidents", "checkpoints", "metrics", "profile", "stacks", "exec", "drill"),
+    "Look inside a job": (
+        "get",
+        "logs",
+        "events",
+        "incidents",
+        "checkpoints",
+        "metrics",
+        "profile",
+        "stacks",
+        "exec",
+        "drill",
+    ),
     "Data and results": ("upload", "files", "download"),
     "Nodes": ("node", "join", "top", "record"),
     "Team": ("login", "logout", "project", "user", "token", "target", "audit"),
@@ -63,15 +88,23 @@ class ProgramCommand(TyperCommand):
         leading_arguments = len(self.params) - len(options) - 1
         words, taken = insert_separator(args, takes_value, leading_arguments)
         if taken:
-            show.print_remark(f"warning: KeepStep takes {', '.join(taken)} for itself. To pass options to your program, put `--` before it")
+            show.print_remark(
+                f"warning: KeepStep takes {', '.join(taken)} for itself. "
+                "To pass options to your program, put `--` before it"
+            )
         return super().parse_args(ctx, words)
 
 
-def insert_separator(words: list[str], takes_value: Mapping[str, bool], leading_arguments: int) -> tuple[list[str], list[str]]:
-    """Return ``words`` with `--` before the program if it has options, and the options that we take although they follow it.
+def insert_separator(
+    words: list[str], takes_value: Mapping[str, bool], leading_arguments: int
+) -> tuple[list[str], list[str]]:
+    """Return ``words`` with `--` before the program if it has options, and the options that we take
+    although they follow it.
 
-    ``takes_value``: our options by name. ``leading_arguments``: how many come before the program, such as JOB.
-    Raises BadInput if our options are mixed with the program's words, because a script may have its own `--gpus` or `-d`.
+    ``takes_value``: our options by name. ``leading_arguments``: how many come before the program,
+    such as JOB.
+    Raises BadInput if our options are mixed with the program's words, because a script may have its
+    own `--gpus` or `-d`.
     """
     argument_positions: list[int] = []
     later_options: list[str] = []
@@ -92,16 +125,23 @@ def insert_separator(words: list[str], takes_value: Mapping[str, bool], leading_
         return words, ours
     start = argument_positions[leading_arguments]
     if ours:
-        raise BadInput(f"{ours[0]}: could be for KeepStep or for your program. Put KeepStep's options first, then `-- {words[start]} ...`")
+        raise BadInput(
+            f"{ours[0]}: could be for KeepStep or for your program. "
+            f"Put KeepStep's options first, then `-- {words[start]} ...`"
+        )
     return [*words[:start], "--", *words[start:]], []
 
 
 def suggest_command(word: str, summaries: Mapping[str, str]) -> str | None:
-    """Return the command that ``word`` misspells, or else the first one whose summary has that word."""
+    """Return the command that ``word`` misspells, or else the first one whose summary has that
+    word.
+    """
     # `export` is not a typo of `report`.
     same_initial = [name for name in summaries if name[:1] == word[:1]]
     misspelled = get_close_matches(word, same_initial, n=1, cutoff=0.75)
-    described = [name for name, summary in summaries.items() if word in re.findall(r"\w+", summary.lower())]
+    described = [
+        name for name, summary in summaries.items() if word in re.findall(r"\w+", summary.lower())
+    ]
     return next(iter(misspelled + described), None)
 
 
@@ -114,7 +154,11 @@ class SectionedGroup(TyperGroup):
         visible = [name for names in SECTIONS.values() for name in names if name in self.commands]
         summaries = {name: self.commands[name].get_short_help_str(limit=200) for name in visible}
         name = suggest_command(word.lower(), summaries)
-        advice = f"Did you mean `keepstep {name}`? {summaries[name]}" if name else "To list all commands, run `keepstep --help`"
+        advice = (
+            f"Did you mean `keepstep {name}`? {summaries[name]}"
+            if name
+            else "To list all commands, run `keepstep --help`"
+        )
         return ctx.fail(f"No such command {word!r}. {advice}")
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
@@ -122,7 +166,11 @@ class SectionedGroup(TyperGroup):
         width = max(map(len, self.commands))
         limit = formatter.width - width - 4  # the indent and the gap between the columns
         for title, names in SECTIONS.items():
-            rows = [(name.ljust(width), self.commands[name].get_short_help_str(limit)) for name in names if name in self.commands]
+            rows = [
+                (name.ljust(width), self.commands[name].get_short_help_str(limit))
+                for name in names
+                if name in self.commands
+            ]
             if rows:
                 with formatter.section(title):
                     formatter.write_dl(rows)
@@ -130,9 +178,9 @@ class SectionedGroup(TyperGroup):
 
 HELP = """Run training jobs on a cluster, and keep them going when processes, GPUs and nodes fail.
 
-Commands find the server on this machine through --state-dir or KEEPSTEP_STATE_DIR. To use another server, run `keepstep login`, or
-set KEEPSTEP_SERVER and KEEPSTEP_TOKEN. Exit code 2 means that the input was invalid, the server refused the
-request, or it did not answer.
+Commands find the server on this machine through --state-dir or KEEPSTEP_STATE_DIR. To use another
+server, run `keepstep login`, or set KEEPSTEP_SERVER and KEEPSTEP_TOKEN. Exit code 2 means that the
+input was invalid, the server refused the request, or it did not answer.
 
 The commands that run a server or a node come with keepstep[server]."""
 
@@ -180,7 +228,19 @@ COMMANDS: list[Callable[..., None]] = [
 ]
 # Their names in release 0.2.
 HIDDEN_ALIASES: list[Callable[..., None]] = [costs.ledger, watch.attempts, watch.ranks, nodes.nodes]
-SERVER_COMMANDS = ("up", "down", "api", "reconciler", "join", "head", "worker", "doctor", "record", "demo", "db")
+SERVER_COMMANDS = (
+    "up",
+    "down",
+    "api",
+    "reconciler",
+    "join",
+    "head",
+    "worker",
+    "doctor",
+    "record",
+    "demo",
+    "db",
+)
 
 for command in COMMANDS:
     app.command(command.__name__)(command)
@@ -210,14 +270,22 @@ def add_server_commands() -> bool:
 
 
 def _choose_app(word: str) -> typer.Typer:
-    """Return an app for the first word. Building all commands takes a tenth of a second, and so does the search for the server's."""
+    """Return an app for the first word.
+
+    Building all commands takes a tenth of a second, and so does the search for the server's.
+    """
     narrowed = copy(app)
-    narrowed.registered_commands = [command for command in app.registered_commands if command.name == word]
+    narrowed.registered_commands = [
+        command for command in app.registered_commands if command.name == word
+    ]
     narrowed.registered_groups = [group for group in app.registered_groups if group.name == word]
     if narrowed.registered_commands or narrowed.registered_groups:
         return narrowed
     if not add_server_commands() and word in SERVER_COMMANDS:
-        raise BadInput(f"`keepstep {word}` needs the server, but this environment has only the client. Install keepstep[server]")
+        raise BadInput(
+            f"`keepstep {word}` needs the server, but this environment has only the client. "
+            "Install keepstep[server]"
+        )
     return app
 
 
@@ -231,7 +299,12 @@ def _print_version(wanted: bool) -> None:
 
 @app.callback()
 def _main(
-    _version: Annotated[bool, typer.Option("--version", help="Print the version.", callback=_print_version, is_eager=True)] = False,
+    _version: Annotated[
+        bool,
+        typer.Option(
+            "--version", help="Print the version.", callback=_print_version, is_eager=True
+        ),
+    ] = False,
 ) -> None:
     pass
 
@@ -248,9 +321,19 @@ def main() -> None:
         _fail(error, as_json)
     except UsageError as error:
         option = getattr(error, "param", None)  # of a value that cannot be used
-        _fail(BadInput(f"{option.opts[0]}: {error.message}" if option and error.message else error.format_message()), as_json)
+        _fail(
+            BadInput(
+                f"{option.opts[0]}: {error.message}"
+                if option and error.message
+                else error.format_message()
+            ),
+            as_json,
+        )
     except OSError as error:
-        _fail(BadInput(f"{error.filename}: {error.strerror}" if error.filename else str(error)), as_json)
+        _fail(
+            BadInput(f"{error.filename}: {error.strerror}" if error.filename else str(error)),
+            as_json,
+        )
 
 
 def _fail(error: ClientError, as_json: bool) -> None:

@@ -1,6 +1,7 @@
 """Parses the settings of `--set FIELD=VALUE`.
 
-Values are YAML, read as the type of the field: `env.LR=1e-4` is text, `timeouts.grace_s=1e1` is a number.
+Values are YAML, read as the type of the field: `env.LR=1e-4` is text, `timeouts.grace_s=1e1` is a
+number.
 """
 
 from __future__ import annotations
@@ -22,9 +23,32 @@ FORM = "must have the form FIELD=VALUE, such as env.LR=1e-4 or checkpoint.every_
 NUMBER = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+")
 # The fields of a job spec that hold text. A test compares them with the server's spec.
 TEXT_FIELDS: dict[str, type] = {
-    **dict.fromkeys(("name", "working_dir", "bundle", "start_from.job", "start_from.path", "checkpoint.storage", "runtime.python"), str),
-    **dict.fromkeys(("command", "success.files", "trial.pauses", "resources.gpu_type", "runtime.packages", "runtime.setup"), list),
-    **dict.fromkeys(("left_out", "env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict),
+    **dict.fromkeys(
+        (
+            "name",
+            "working_dir",
+            "bundle",
+            "start_from.job",
+            "start_from.path",
+            "checkpoint.storage",
+            "runtime.python",
+        ),
+        str,
+    ),
+    **dict.fromkeys(
+        (
+            "command",
+            "success.files",
+            "trial.pauses",
+            "resources.gpu_type",
+            "runtime.packages",
+            "runtime.setup",
+        ),
+        list,
+    ),
+    **dict.fromkeys(
+        ("left_out", "env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict
+    ),
     "after": list,
     "sweep.parameters": dict,
     "study.metric": str,
@@ -62,18 +86,26 @@ def parse_changes(settings: Iterable[str]) -> dict[str, Any]:
 
 
 def _from_environment(name: str) -> str:
-    """Read the value of `--set secrets.TOKEN` from the environment, which keeps it out of the shell history."""
+    """Read the value of `--set secrets.TOKEN` from the environment, which keeps it out of the shell
+    history.
+    """
     section, dot, variable = name.partition(".")
     if section not in ("env", "secrets") or not dot:
         raise ValueError(FORM)
     if variable not in os.environ:
-        raise ValueError(f"has no value, and the environment variable {variable} is not set; export {variable}, or write {name}=VALUE")
+        raise ValueError(
+            f"has no value, and the environment variable {variable} is not set; "
+            f"export {variable}, or write {name}=VALUE"
+        )
     return escape_dollars(os.environ[variable]) if section == "env" else os.environ[variable]
 
 
 def _find_text_type(name: str) -> type | None:
     """Return str, list or dict if the field holds text, or else None."""
-    if name.startswith(("env.", "secrets.", "labels.", "resources.node_labels.")) or name in ("sweep.metric.name", "restart.resume.when"):
+    if name.startswith(("env.", "secrets.", "labels.", "resources.node_labels.")) or name in (
+        "sweep.metric.name",
+        "restart.resume.when",
+    ):
         return str
     if name.startswith("sweep.parameters.") or name == "restart.resume.args":
         return list
@@ -93,7 +125,10 @@ def _parse_value(name: str, text: str) -> Any:
     except yaml.YAMLError as error:
         if kind is str:
             return text
-        raise ValueError(f"is not valid YAML; quote text that has special characters ({explain_yaml_error(error)})") from None
+        raise ValueError(
+            "is not valid YAML; quote text that has special characters "
+            f"({explain_yaml_error(error)})"
+        ) from None
     if isinstance(value, str) and kind is None and NUMBER.fullmatch(value):
         number = float(value)
         return int(number) if number.is_integer() else number

@@ -1,4 +1,7 @@
-"""Exports one part of a checkpoint. The work happens on this machine, so the server needs no memory and no framework for it."""
+"""Exports one part of a checkpoint.
+
+The work happens on this machine, so the server needs no memory and no framework for it.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ class CheckpointClient(Protocol):
 
     def checkpoints(self, job: str) -> Sequence[Checkpoint]: ...
 
-    def download_checkpoint(self, job: str, step: int | Literal["latest"], target: Path) -> Path: ...
+    def download_checkpoint(
+        self, job: str, step: int | Literal["latest"], target: Path
+    ) -> Path: ...
 
 
 @dataclass(frozen=True)
@@ -51,9 +56,16 @@ class ExportResult(TypedDict):
 
 
 def export_job(
-    client: CheckpointClient, job: str, step: int | Literal["latest"] | None, output: Path, choice: ExportOptions
+    client: CheckpointClient,
+    job: str,
+    step: int | Literal["latest"] | None,
+    output: Path,
+    choice: ExportOptions,
 ) -> ExportResult:
-    """Download a job's checkpoint next to ``output``, export from it, and delete it. Raises BadInput and the errors of the client."""
+    """Download a job's checkpoint next to ``output``, export from it, and delete it.
+
+    Raises BadInput and the errors of the client.
+    """
     with _as_bad_input():
         target = resolve_export_path(output, choice.part, choice.format)
     # A name may soon mean another job.
@@ -62,17 +74,27 @@ def export_job(
     if step is None or step == "latest":
         listed = client.checkpoints(job)
         # A step's newest counts.
-        is_usable = {found["step"]: not (found["problem"] or found["ruined"]) for found in reversed(listed)}
+        is_usable = {
+            found["step"]: not (found["problem"] or found["ruined"]) for found in reversed(listed)
+        }
         step = next((found["step"] for found in listed if is_usable[found["step"]]), None)
         if step is None:
-            raise BadInput(f"job {job} has no checkpoint that is intact and free of NaN; run `keepstep checkpoints {job}` to list them")
+            raise BadInput(
+                f"job {job} has no checkpoint that is intact and free of NaN; "
+                f"run `keepstep checkpoints {job}` to list them"
+            )
         if step != listed[0]["step"]:
-            notes.append(f"step {listed[0]['step']} is damaged or ruined by NaN, so you get step {step}")
+            notes.append(
+                f"step {listed[0]['step']} is damaged or ruined by NaN, so you get step {step}"
+            )
     with make_scratch_folder(target) as scratch:
         try:
             tar = client.download_checkpoint(job, step, scratch)
         except ServerDown as error:  # the server breaks off at a damaged file
-            text = f"{error.what}; if this happens again, check for damage with `keepstep checkpoints verify {job} {step}`"
+            text = (
+                f"{error.what}; if this happens again, check for damage with `keepstep "
+                f"checkpoints verify {job} {step}`"
+            )
             raise ServerDown(text, error.nothing_listens) from error
         done = export_file(tar, output, choice)
     return done | {"warnings": notes + done["warnings"]}
@@ -86,7 +108,14 @@ def export_file(checkpoint: Path, output: Path, choice: ExportOptions) -> Export
         path = loaded.export(output, choice.part, choice.format)
     size = sum(file.stat().st_size for file in (path.iterdir() if path.is_dir() else [path]))
     notes = [str(warning.message) for warning in caught if warning.category is CheckpointWarning]
-    return ExportResult(path=str(path), bytes=size, step=loaded.step, stage=loaded.stage, stages=loaded.stages, warnings=notes)
+    return ExportResult(
+        path=str(path),
+        bytes=size,
+        step=loaded.step,
+        stage=loaded.stage,
+        stages=loaded.stages,
+        warnings=notes,
+    )
 
 
 @contextmanager

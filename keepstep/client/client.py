@@ -1,6 +1,7 @@
 """The verbs of KeepStep for Python: ``client = keepstep.Client()``.
 
-Reading and packing a job is imported where it is used: the command line, which uses this class, must start at once.
+Reading and packing a job is imported where it is used: the command line, which uses this class,
+must start at once.
 """
 
 from __future__ import annotations
@@ -58,17 +59,22 @@ CheckpointStep = int | Literal["latest"]  # the latest is the newest intact one
 class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     """Talks to a KeepStep server.
 
-    ``Client()`` takes the server that KEEPSTEP_SERVER and KEEPSTEP_TOKEN name, else the one that runs on this machine.
-    ``Client("http://host:8765", token="...")`` names one. ``state_dir``: the state folder of a server on this machine.
+    ``Client()`` takes the server that KEEPSTEP_SERVER and KEEPSTEP_TOKEN name, else the one that
+    runs on this machine. ``Client("http://host:8765", token="...")`` names one. ``state_dir``: the
+    state folder of a server on this machine.
 
-    ``job`` is an id or a name. If several jobs share the name, it means the newest active one, or else the newest. Methods return
-    dictionaries, which ``keepstep.schemas`` describes. Every method may raise ServerDown (no server answers), ApiError (the server
-    refuses) and SettingsError (the address, a proxy or a certificate cannot be used). The client connects at the first call, and again if
-    the server has moved.
+    ``job`` is an id or a name. If several jobs share the name, it means the newest active one, or
+    else the newest. Methods return dictionaries, which ``keepstep.schemas`` describes. Every method
+    may raise ServerDown (no server answers), ApiError (the server refuses) and SettingsError (the
+    address, a proxy or a certificate cannot be used). The client connects at the first call, and
+    again if the server has moved.
     """
 
     def login_link(self, path: str = "/jobs") -> str:
-        """Return a URL that signs a browser in and shows the web page at ``path``. It works once, within 5 minutes."""
+        """Return a URL that signs a browser in and shows the web page at ``path``.
+
+        It works once, within 5 minutes.
+        """
         link = self._server.post("/login-links", idempotent=True)
         return f"{self.address.rstrip('/')}{link['path']}&next={quote(path)}"
 
@@ -77,14 +83,19 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     def submit(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Job:
         """Submit a job and return it; it starts when there is room.
 
-        ``job``: the job spec as a dictionary, or the path of a job file. The folder ``working_dir`` is packed and uploaded. It is relative
-        to the file, else to the current folder. A null in ``env`` or ``secrets`` takes its value from the environment. Raises BadInput for
-        a file or folder that cannot be used, ApiError ``invalid_input`` with one entry of ``errors`` for each bad field.
+        ``job``: the job spec as a dictionary, or the path of a job file. The folder ``working_dir``
+        is packed and uploaded. It is relative to the file, else to the current folder. A null in
+        ``env`` or ``secrets`` takes its value from the environment. Raises BadInput for a file or
+        folder that cannot be used, ApiError ``invalid_input`` with one entry of ``errors`` for each
+        bad field.
         """
         return cast("Job", self._post_job("/jobs", _read_job(job), key=uuid.uuid4().hex))
 
     def plan(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Plan:
-        """Check a job and its code, and return where it would run now, or why it would wait. The server stores nothing. As ``submit``."""
+        """Check a job and its code, and return where it would run now, or why it would wait.
+
+        The server stores nothing. As ``submit``.
+        """
         return cast("Plan", self._post_job("/jobs/plan", _read_job(job), key=None))
 
     def _post_job(self, path: str, job: LoadedJobSpec, key: str | None) -> Any:
@@ -97,7 +108,9 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         bundle = pack_survey(job.upload)
         with bundle.file:
             if self._server.has_bundle(bundle.sha256):
-                return self._server.post(path, spec | {"bundle": bundle.sha256}, key, idempotent=True)
+                return self._server.post(
+                    path, spec | {"bundle": bundle.sha256}, key, idempotent=True
+                )
             return self._server.post_with_code(path, spec, bundle.file, key)
 
     def retry(
@@ -109,11 +122,14 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         command: Sequence[str] | None = None,
         working_dir: Path | str | FolderSurvey | None = None,
     ) -> Job:
-        """Run an ended job again, as a new job that starts from its newest checkpoint. While that one is active, the same call returns it.
+        """Run an ended job again, as a new job that starts from its newest checkpoint.
 
-        ``step``: the checkpoint to start from. ``changes``: new values for the spec by dotted name, such as ``{"env.LR": "1e-4"}``; None
-        removes an entry of env, secrets, labels, inputs or outputs. ``command``: the new command. ``working_dir``: a folder with changed
-        code. Raises BadInput.
+        While that one is active, the same call returns it.
+
+        ``step``: the checkpoint to start from. ``changes``: new values for the spec by dotted name,
+        such as ``{"env.LR": "1e-4"}``; None removes an entry of env, secrets, labels, inputs or
+        outputs. ``command``: the new command. ``working_dir``: a folder with changed code. Raises
+        BadInput.
         """
         changed = dict(changes or {})
         if working_dir is not None and changed.get("bundle") is not None:
@@ -149,10 +165,19 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         member_of: str | None = None,
         user: str | None = None,
     ) -> Sequence[Job]:
-        """Return jobs, newest first. ``labels``: texts ``name=value`` that must all match. ``limit``: how many at most.
+        """Return jobs, newest first.
 
-        A sweep or study is one item. ``member_of``: return its members instead. ``user``: only the jobs that this user submitted."""
-        wanted = {"state": state, "project": project, "member_of": member_of, "user": user, "label": [*labels] or None}
+        ``labels``: texts ``name=value`` that must all match. ``limit``: how many at most. A sweep
+        or study is one item. ``member_of``: return its members instead. ``user``: only the jobs
+        that this user submitted.
+        """
+        wanted = {
+            "state": state,
+            "project": project,
+            "member_of": member_of,
+            "user": user,
+            "label": [*labels] or None,
+        }
         jobs = self._server.every("/jobs", limit=min(limit or PAGE, PAGE), **wanted)
         return [*islice(jobs, limit)]
 
@@ -174,7 +199,10 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
     def incident(self, job: str, attempt: int, generation: int) -> IncidentCost:
         """Return the incident in which this generation failed, with its cost."""
-        return cast("IncidentCost", self._server.get(f"{_job_path(job, 'incidents')}/{attempt:d}/{generation:d}"))
+        return cast(
+            "IncidentCost",
+            self._server.get(f"{_job_path(job, 'incidents')}/{attempt:d}/{generation:d}"),
+        )
 
     def events(self, job: str) -> Sequence[Event]:
         """Return the history of a job, oldest first."""
@@ -186,42 +214,96 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     # Metrics
 
     def metrics(
-        self, job: str, names: Sequence[str] = (), from_step: int = 0, points: int | None = None, to_step: int | None = None
+        self,
+        job: str,
+        names: Sequence[str] = (),
+        from_step: int = 0,
+        points: int | None = None,
+        to_step: int | None = None,
     ) -> Sequence[Metric]:
-        """Return one curve per metric, over all restarts. Steps are merged into at most ``points`` (default 500) with mean, min and max."""
-        return [*self._server.every(_job_path(job, "metrics"), names=names, from_step=from_step, to_step=to_step, points=points)]
+        """Return one curve per metric, over all restarts.
 
-    def metric_values(self, job: str, names: Sequence[str] = (), from_step: int = 0) -> Iterator[Metric]:
+        Steps are merged into at most ``points`` (default 500) with mean, min and max.
+        """
+        return [
+            *self._server.every(
+                _job_path(job, "metrics"),
+                names=names,
+                from_step=from_step,
+                to_step=to_step,
+                points=points,
+            )
+        ]
+
+    def metric_values(
+        self, job: str, names: Sequence[str] = (), from_step: int = 0
+    ) -> Iterator[Metric]:
         """Yield every stored value. A metric may come in several pieces, oldest first."""
-        return self._server.every(_job_path(self.get(job)["id"], "metrics", "values"), names=names, from_step=from_step)
+        return self._server.every(
+            _job_path(self.get(job)["id"], "metrics", "values"), names=names, from_step=from_step
+        )
 
     # Logs
 
     def logs(
-        self, job: str, rank: int | None = None, generation: int | None = None, tail: int | None = None, timestamps: bool = False
+        self,
+        job: str,
+        rank: int | None = None,
+        generation: int | None = None,
+        tail: int | None = None,
+        timestamps: bool = False,
     ) -> str:
         """Return what the ranks of a job wrote, in time order.
 
-        ``rank``: only this one; without it each line begins with its rank. ``generation``: only this one, else all of the newest attempt.
-        ``tail``: only so many of the newest lines of each rank, at most 10,000, also from before a restart. ``timestamps``: each line
-        begins with its time in UTC, or with "-" if it has none.
+        ``rank``: only this one; without it each line begins with its rank. ``generation``: only
+        this one, else all of the newest attempt.
+        ``tail``: only so many of the newest lines of each rank, at most 10,000, also from before a
+        restart. ``timestamps``: each line begins with its time in UTC, or with "-" if it has none.
         """
         return "".join(self.stream_logs(job, rank, generation, tail, timestamps))
 
     def stream_logs(
-        self, job: str, rank: int | None = None, generation: int | None = None, tail: int | None = None, timestamps: bool = False
+        self,
+        job: str,
+        rank: int | None = None,
+        generation: int | None = None,
+        tail: int | None = None,
+        timestamps: bool = False,
     ) -> Iterator[str]:
         """Yield the text of ``logs`` piece by piece, for logs that do not fit into memory."""
-        yield from self._server.stream_text(_job_path(job, "logs"), rank=rank, generation=generation, tail=tail, timestamps=timestamps)
+        yield from self._server.stream_text(
+            _job_path(job, "logs"),
+            rank=rank,
+            generation=generation,
+            tail=tail,
+            timestamps=timestamps,
+        )
 
     def preparation_log(self, job: str) -> str:
         """Return what the nodes logged while they prepared the job, such as the output of uv."""
         return "".join(self._server.stream_text(_job_path(job, "logs") + "/preparation"))
 
-    def search_logs(self, job: str, text: str, rank: int | None = None, generation: int | None = None, limit: int = 100) -> LogSearch:
-        """Return the newest log lines that contain ``text``, ignoring case. ``limit``: at most 1,000."""
+    def search_logs(
+        self,
+        job: str,
+        text: str,
+        rank: int | None = None,
+        generation: int | None = None,
+        limit: int = 100,
+    ) -> LogSearch:
+        """Return the newest log lines that contain ``text``, ignoring case.
+
+        ``limit``: at most 1,000.
+        """
         return cast(
-            "LogSearch", self._server.get(_job_path(job, "logs", "search"), text=text, rank=rank, generation=generation, limit=limit)
+            "LogSearch",
+            self._server.get(
+                _job_path(job, "logs", "search"),
+                text=text,
+                rank=rank,
+                generation=generation,
+                limit=limit,
+            ),
         )
 
     def follow_logs(
@@ -234,17 +316,33 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     ) -> Iterator[StreamEvent]:
         """Yield output while it is written, until the job has ended. Arguments as for ``logs``.
 
-        Events of kind ``log`` have ``attempt``, ``generation``, ``rank``, ``at`` (UTC, or None) and ``text`` in ``data``; a text that ends
-        with a carriage return is a progress bar that the next one replaces. Kind ``job`` has the job's ``state`` and ``reason`` when they
-        change, kind ``end`` the last ones. Waits for a server that is away; ``on_outage`` is called once each time.
+        Events of kind ``log`` have ``attempt``, ``generation``, ``rank``, ``at`` (UTC, or None) and
+        ``text`` in ``data``; a text that ends with a carriage return is a progress bar that the
+        next one replaces. Kind ``job`` has the job's ``state`` and ``reason`` when they change,
+        kind ``end`` the last ones. Waits for a server that is away; ``on_outage`` is called once
+        each time.
         """
-        return self._follow(job, "logs", on_outage, follow=True, rank=rank, generation=generation, tail=tail)
+        return self._follow(
+            job, "logs", on_outage, follow=True, rank=rank, generation=generation, tail=tail
+        )
 
-    def follow_events(self, job: str | Job, on_outage: Callable[[ServerDown], None] | None = None) -> Iterator[StreamEvent]:
-        """Yield the history of a job while it grows: kind ``event`` with the fields of ``events``, at last ``end``. As ``follow_logs``."""
+    def follow_events(
+        self, job: str | Job, on_outage: Callable[[ServerDown], None] | None = None
+    ) -> Iterator[StreamEvent]:
+        """Yield the history of a job while it grows: kind ``event`` with the fields of ``events``,
+        at last ``end``.
+
+        As ``follow_logs``.
+        """
         return self._follow(job, "events", on_outage)
 
-    def _follow(self, job: str | Job, what: str, on_outage: Callable[[ServerDown], None] | None, **wanted: Any) -> Iterator[StreamEvent]:
+    def _follow(
+        self,
+        job: str | Job,
+        what: str,
+        on_outage: Callable[[ServerDown], None] | None,
+        **wanted: Any,
+    ) -> Iterator[StreamEvent]:
         path = _job_path(self._known(job)["id"], what)  # a name may mean another job after a while
         since: str | None = None
         away = False
@@ -265,16 +363,26 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
             time.sleep(pause_s)
 
     def _known(self, job: str | Job) -> Job:
-        """A job that ``submit`` returned is not asked for again, because an outage must not look like a refused submit."""
+        """A job that ``submit`` returned is not asked for again, because an outage must not look
+        like a refused submit.
+        """
         return self.get(job) if isinstance(job, str) else job
 
     # What happens to a job
 
-    def wait(self, job: str | Job, timeout: float | None = None, on_change: Callable[[Job], None] | None = None) -> Job:
-        """Wait for the end of a job and return it: its ``state`` is SUCCEEDED, FAILED or CANCELLED. Waits for a server that is away, too.
+    def wait(
+        self,
+        job: str | Job,
+        timeout: float | None = None,
+        on_change: Callable[[Job], None] | None = None,
+    ) -> Job:
+        """Wait for the end of a job and return it: its ``state`` is SUCCEEDED, FAILED or CANCELLED.
 
-        ``timeout``: seconds; None waits for ever. ``on_change`` is called with the job at first and whenever its state has changed. A
-        suspended job has not ended. Raises StillRunning, a TimeoutError.
+        Waits for a server that is away, too.
+
+        ``timeout``: seconds; None waits for ever. ``on_change`` is called with the job at first and
+        whenever its state has changed. A suspended job has not ended. Raises StillRunning, a
+        TimeoutError.
         """
         deadline = None if timeout is None else time.monotonic() + timeout
         found = self._known(job)
@@ -297,12 +405,16 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
                 pause_s = error.after_s
 
     def cancel(self, job: str, grace_s: float | None = None, force: bool = False) -> Job:
-        """Request cancellation and return the job. ``wait`` returns once all its processes have ended.
+        """Request cancellation and return the job.
 
-        ``grace_s``: seconds between SIGTERM and SIGKILL, 0 to 3600; None: the spec's. ``force``: send SIGKILL at once, and do not
-        save the newest state as a checkpoint.
+        ``wait`` returns once all its processes have ended.
+
+        ``grace_s``: seconds between SIGTERM and SIGKILL, 0 to 3600; None: the spec's. ``force``:
+        send SIGKILL at once, and do not save the newest state as a checkpoint.
         """
-        asked = ({} if grace_s is None else {"grace_s": grace_s}) | ({"force": True} if force else {})
+        asked = ({} if grace_s is None else {"grace_s": grace_s}) | (
+            {"force": True} if force else {}
+        )
         return self._ask(job, "cancel", asked)
 
     def suspend(self, job: str) -> Job:
@@ -314,30 +426,48 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         return self._ask(job, "resume")
 
     def change(self, job: str, changes: Mapping[str, Any]) -> Job:
-        """Change budgets, priority or secrets of an active job or sweep, such as ``{"priority": 70, "secrets.HF_TOKEN": token}``."""
-        return cast("Job", self._server.post(_job_path(job), {"set": dict(changes)}, idempotent=True))
+        """Change budgets, priority or secrets of an active job or sweep, such as
+        ``{"priority": 70, "secrets.HF_TOKEN": token}``.
+        """
+        return cast(
+            "Job", self._server.post(_job_path(job), {"set": dict(changes)}, idempotent=True)
+        )
 
     def set_max_cost(self, job: str, amount: float | None) -> Job:
-        """Change the cost limit of a job or a sweep; None removes it. If the old limit has suspended the job, it resumes."""
+        """Change the cost limit of a job or a sweep; None removes it.
+
+        If the old limit has suspended the job, it resumes.
+        """
         return cast("Job", self._server.post(_job_path(job), {"max_cost": amount}))
 
     def make_preemptible(self, job: str) -> Job:
-        """Let KeepStep stop a job or a sweep for other jobs, so that it may borrow GPUs. You cannot undo this."""
-        return cast("Job", self._server.post(_job_path(job), {"preemptible": True}, idempotent=True))
+        """Let KeepStep stop a job or a sweep for other jobs, so that it may borrow GPUs.
+
+        You cannot undo this.
+        """
+        return cast(
+            "Job", self._server.post(_job_path(job), {"preemptible": True}, idempotent=True)
+        )
 
     def _ask(self, job: str, verb: str, body: dict[str, Any] | None = None) -> Job:
         return cast("Job", self._server.post(_job_path(job, verb), body, idempotent=True))
 
     def delete(self, job_id: str) -> None:
-        """Delete an ended job by its id, with its checkpoints, logs and history. It cannot be undone."""
+        """Delete an ended job by its id, with its checkpoints, logs and history.
+
+        It cannot be undone.
+        """
         self._server.delete(_job_path(job_id))
 
     def drill(self, job: str, fault: str, rank: int = 0) -> Drill:
         """Inject a real fault into a running job, to see it recover.
 
-        ``fault``: kill, stop, hang, oom, exit, agent or corrupt_checkpoint. ``rank``: the rank to hit.
+        ``fault``: kill, stop, hang, oom, exit, agent or corrupt_checkpoint. ``rank``: the rank to
+        hit.
         """
-        return cast("Drill", self._server.post(_job_path(job, "drills"), {"fault": fault, "rank": rank}))
+        return cast(
+            "Drill", self._server.post(_job_path(job, "drills"), {"fault": fault, "rank": rank})
+        )
 
     # Inside a running job
 
@@ -345,10 +475,22 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         """Return what the ranks do now. Ranks with equal stacks share one item."""
         return [*self._server.every(_job_path(job, "stacks"))]
 
-    def exec(self, job: str, command: Sequence[str] = (), rank: int = 0, terminal: Mapping[str, Any] | None = None) -> ExecHandle:
-        """Return a command to run beside a rank, in a ``with`` block. ``command``: empty for a shell. ``terminal``: rows and columns."""
+    def exec(
+        self,
+        job: str,
+        command: Sequence[str] = (),
+        rank: int = 0,
+        terminal: Mapping[str, Any] | None = None,
+    ) -> ExecHandle:
+        """Return a command to run beside a rank, in a ``with`` block.
+
+        ``command``: empty for a shell. ``terminal``: rows and columns.
+        """
         server = self._server
-        opened = server.post(_job_path(job, "execs"), {"rank": rank, "command": [*command], "terminal": terminal and dict(terminal)})
+        opened = server.post(
+            _job_path(job, "execs"),
+            {"rank": rank, "command": [*command], "terminal": terminal and dict(terminal)},
+        )
         return ExecHandle(server, _job_path(opened["job_id"], "execs", opened["id"]))
 
     # Checkpoints
@@ -358,7 +500,10 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         return self._all(job, "checkpoints")
 
     def verify_checkpoint(self, job: str, step: CheckpointStep) -> Checkpoint:
-        """Read every byte of a checkpoint, which may take minutes, and return it. Its ``problem`` is None if it is sound."""
+        """Read every byte of a checkpoint, which may take minutes, and return it.
+
+        Its ``problem`` is None if it is sound.
+        """
         return self._checkpoint(job, step, "verify")
 
     def pin_checkpoint(self, job: str, step: CheckpointStep) -> Checkpoint:
@@ -370,13 +515,18 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         return self._checkpoint(job, step, "unpin")
 
     def _checkpoint(self, job: str, step: CheckpointStep, verb: str) -> Checkpoint:
-        return cast("Checkpoint", self._server.post(_job_path(job, "checkpoints", str(step), verb), timeout=None))
+        return cast(
+            "Checkpoint",
+            self._server.post(_job_path(job, "checkpoints", str(step), verb), timeout=None),
+        )
 
-    def download_checkpoint(self, job: str, step: CheckpointStep, target: Path | str | None = None) -> Path:
+    def download_checkpoint(
+        self, job: str, step: CheckpointStep, target: Path | str | None = None
+    ) -> Path:
         """Download a checkpoint, a tar of its safetensors files and manifest, and return the file.
 
-        ``target``: a file or a folder; None: JOB-step-STEP.tar in the current folder. Every byte is verified on the way. Raises ServerDown,
-        and leaves no file, if one is damaged.
+        ``target``: a file or a folder; None: JOB-step-STEP.tar in the current folder. Every byte is
+        verified on the way. Raises ServerDown, and leaves no file, if one is damaged.
         """
         if step == "latest":
             step = self._server.get(_job_path(job, "checkpoints", step))["step"]
@@ -412,10 +562,13 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         stage: int | None = None,
         rank: int | None = None,
     ) -> ExportResult:
-        """Write one part of a checkpoint as "safetensors", "dcp" or "peft". Return the path, the step and any warnings.
+        """Write one part of a checkpoint as "safetensors", "dcp" or "peft".
 
-        ``step``: None means the newest that is neither damaged nor ruined by NaN. ``stage``, ``rank``: as in ``keepstep.load``. For a
-        while, the folder of ``target`` needs room for the whole checkpoint. Raises BadInput.
+        Return the path, the step and any warnings.
+
+        ``step``: None means the newest that is neither damaged nor ruined by NaN. ``stage``,
+        ``rank``: as in ``keepstep.load``. For a while, the folder of ``target`` needs room for the
+        whole checkpoint. Raises BadInput.
         """
         from keepstep.client.checkpoint_export import ExportOptions, export_job
 
@@ -423,10 +576,14 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
     # Sweeps and studies
 
-    def study(self, jobs: Sequence[Mapping[str, Any] | Path | str], kind: str, **options: Any) -> LoadedJobSpec:
-        """Return a study as a job that you can ``plan`` and ``submit``. ``options``: more fields of the spec's section ``study``.
+    def study(
+        self, jobs: Sequence[Mapping[str, Any] | Path | str], kind: str, **options: Any
+    ) -> LoadedJobSpec:
+        """Return a study as a job that you can ``plan`` and ``submit``.
 
-        Only the kind "compare" takes several jobs. It uploads the code of all but the first now. Raises BadInput."""
+        ``options``: more fields of the spec's section ``study``. Only the kind "compare" takes
+        several jobs. It uploads the code of all but the first now. Raises BadInput.
+        """
         first, *others = _read_compared_jobs(jobs) if len(jobs) > 1 else map(_read_job, jobs)
         specs = []
         secrets = dict(first.spec.get("secrets") or {})
@@ -434,19 +591,32 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
             specs.append(spec := dict(other.spec))
             for name, value in (spec.pop("secrets", None) or {}).items():
                 if secrets.setdefault(name, value) != value:
-                    raise BadInput(f"secrets.{name}: has different values in the jobs, but all trials get the same; rename one")
+                    raise BadInput(
+                        f"secrets.{name}: has different values in the jobs, "
+                        "but all trials get the same; rename one"
+                    )
             if other.upload is not None:
                 spec |= self._upload_code(other.upload)
         study = {"kind": kind, **options} | ({"others": specs} if specs else {})
-        return replace(first, spec={**first.spec, "secrets": secrets, "sweep": None, "study": study})
+        return replace(
+            first, spec={**first.spec, "secrets": secrets, "sweep": None, "study": study}
+        )
 
     def report(self, job: str, limit: int | None = None) -> Report:
-        """Return what a sweep or a study has found so far. ``limit``: the most members of a sweep, by default 100."""
+        """Return what a sweep or a study has found so far.
+
+        ``limit``: the most members of a sweep, by default 100.
+        """
         return cast("Report", self._server.get(_job_path(job, "report"), limit=limit))
 
     def download_report(self, job: str, target: Path | str | None = None) -> Path:
-        """Write the report as one HTML page that needs no server, and return the file. ``target``: a file or a folder."""
-        return self._download(_job_path(job, "report", "html"), f"{job.replace('/', '_')}.html", target)
+        """Write the report as one HTML page that needs no server, and return the file.
+
+        ``target``: a file or a folder.
+        """
+        return self._download(
+            _job_path(job, "report", "html"), f"{job.replace('/', '_')}.html", target
+        )
 
     # Costs
 
@@ -454,37 +624,73 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         """Return where a job's time and money went."""
         return cast("Ledger", self._server.get(_job_path(job, "ledger")))
 
-    def usage(self, group_by: str = "job", since: str | None = None, until: str | None = None, limit: int = PAGE) -> UsageReport:
-        """Sum up all jobs by "job", "project", "user", "day" or "label:NAME", and return up to ``limit`` groups. ``since``, ``until``
-        (not included): dates or full hours in UTC, such as "2026-03-01"."""
+    def usage(
+        self,
+        group_by: str = "job",
+        since: str | None = None,
+        until: str | None = None,
+        limit: int = PAGE,
+    ) -> UsageReport:
+        """Sum up all jobs by "job", "project", "user", "day" or "label:NAME", and return up to
+        ``limit`` groups.
+
+        ``since``, ``until``
+        (not included): dates or full hours in UTC, such as "2026-03-01".
+        """
         query = {"group_by": group_by, "from": since, "to": until}
         report = self._server.get("/usage", limit=min(limit, PAGE), **query)
         while report["next_cursor"] is not None and (left := limit - len(report["items"])) > 0:
-            page = self._server.get("/usage", limit=min(left, PAGE), cursor=report["next_cursor"], **query)
+            page = self._server.get(
+                "/usage", limit=min(left, PAGE), cursor=report["next_cursor"], **query
+            )
             report = page | {"items": report["items"] + page["items"]}
         return cast("UsageReport", report)
 
     # Files
 
     def files(self, job: str, path: str = "") -> Sequence[File]:
-        """Return a job's outputs and the files that it has saved, sorted by path. ``path``: only this file or folder."""
+        """Return a job's outputs and the files that it has saved, sorted by path.
+
+        ``path``: only this file or folder.
+        """
         return [*self._server.every(_job_path(job, "files"), path=path, limit=5000)]
 
     def download(
-        self, job: str, what: str | None, folder: Path | str, progress: Callable[[int, int], object] = lambda done, total: None
+        self,
+        job: str,
+        what: str | None,
+        folder: Path | str,
+        progress: Callable[[int, int], object] = lambda done, total: None,
     ) -> dict[Path, File]:
-        """Download and verify files into ``folder``, and return them by their new path. ``what``: the name of an output, a path from
-        ``files``, or None for all outputs. Call it again to continue after an interruption. ``progress`` gets bytes."""
+        """Download and verify files into ``folder``, and return them by their new path.
+
+        ``what``: the name of an output, a path from
+        ``files``, or None for all outputs. Call it again to continue after an interruption.
+        ``progress`` gets bytes.
+        """
         from keepstep.client.transfer.download import FileDownloader, choose_files
 
         found = self.get(job)
-        chosen = choose_files(found["id"], what, [*found["spec"].get("outputs", ())], lambda top: self.files(found["id"], top))
+        chosen = choose_files(
+            found["id"],
+            what,
+            [*found["spec"].get("outputs", ())],
+            lambda top: self.files(found["id"], top),
+        )
         total = sum(file["bytes"] for file in chosen.values())
         folder = Path(folder)
         # The job knows the default name.
         top = folder.parent if folder.name == found["id"] else folder
-        download = FileDownloader(lambda: self._server, _job_path(found["id"], "files"), lambda done: progress(done, total), top)
-        return {Path(folder, path): download.fetch(file, Path(folder, path)) for path, file in chosen.items()}
+        download = FileDownloader(
+            lambda: self._server,
+            _job_path(found["id"], "files"),
+            lambda done: progress(done, total),
+            top,
+        )
+        return {
+            Path(folder, path): download.fetch(file, Path(folder, path))
+            for path, file in chosen.items()
+        }
 
     # Profiles
 
@@ -498,14 +704,23 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
     def wait_for_profile(self, job: str, profile_id: str) -> Profile:
         """Return a profile once it is READY or FAILED."""
-        while (found := self._server.get(_job_path(job, "profiles", quote(profile_id, safe=""))))["state"] == "RUNNING":
+        while (found := self._server.get(_job_path(job, "profiles", quote(profile_id, safe=""))))[
+            "state"
+        ] == "RUNNING":
             time.sleep(POLL_S)
         return cast("Profile", found)
 
     def download_profile(self, job: str, profile_id: str, target: Path | str | None = None) -> Path:
-        """Wait for a trace, download it, and return the file. ``target``: a file or a folder; None: the current folder."""
+        """Wait for a trace, download it, and return the file.
+
+        ``target``: a file or a folder; None: the current folder.
+        """
         found = self.wait_for_profile(job, profile_id)
-        return self._download(_job_path(job, "profiles", found["id"], "download"), Path(found["file"] or "trace").name, target)
+        return self._download(
+            _job_path(job, "profiles", found["id"], "download"),
+            Path(found["file"] or "trace").name,
+            target,
+        )
 
 
 def _read_job(job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> LoadedJobSpec:
@@ -515,8 +730,15 @@ def _read_job(job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> LoadedJobS
 
 
 def _read_compared_jobs(jobs: Sequence[Mapping[str, Any] | Path | str]) -> list[LoadedJobSpec]:
-    """Read the jobs of a comparison. Name unnamed ones after their files or folders, because they often share one script."""
-    paths = {number: Path(os.path.abspath(job)) for number, job in enumerate(jobs) if isinstance(job, Path | str)}
+    """Read the jobs of a comparison.
+
+    Name unnamed ones after their files or folders, because they often share one script.
+    """
+    paths = {
+        number: Path(os.path.abspath(job))
+        for number, job in enumerate(jobs)
+        if isinstance(job, Path | str)
+    }
     stems_differ = len({path.stem for path in paths.values()}) == len(paths)
     rivals = [_read_job(job) for job in jobs]
     for number, path in paths.items():
@@ -525,8 +747,13 @@ def _read_compared_jobs(jobs: Sequence[Mapping[str, Any] | Path | str]) -> list[
 
 
 def _job_path(job: str, *rest: str) -> str:
-    """Return the URL path of a job, with special characters escaped. Raises ApiError for "", "." and "..", which no job can be called."""
+    """Return the URL path of a job, with special characters escaped.
+
+    Raises ApiError for "", "." and "..", which no job can be called.
+    """
     if job in ("", ".", ".."):
         detail = f"no job has the id or name {job!r}; `keepstep ls` lists them"
-        raise ApiError({"title": "Not found", "status": 404, "code": "job_not_found", "detail": detail})
+        raise ApiError(
+            {"title": "Not found", "status": 404, "code": "job_not_found", "detail": detail}
+        )
     return "/".join(["/jobs", quote(job, safe=""), *rest])

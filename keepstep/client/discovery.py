@@ -1,6 +1,8 @@
-"""Finds the server that a client talks to, by the environment or by what a server on this machine wrote into its state folder.
+"""Finds the server that a client talks to, by the environment or by what a server on this machine
+wrote into its state folder.
 
-Invariant: the token in a state folder goes only to the server of that folder, and the token of a login only to its server.
+Invariant: the token in a state folder goes only to the server of that folder, and the token of a
+login only to its server.
 """
 
 from __future__ import annotations
@@ -30,8 +32,10 @@ PORTS = {"http": 80, "https": 443}
 
 @dataclass(frozen=True)
 class ServerRecord:
-    """A running server: base URL, process id, and when that process started, in seconds since the machine did: a clock that is set must not
-    make it another one. ``token``: what it asks for, which need not be the one in the state folder."""
+    """A running server: base URL, process id, and when that process started, in seconds since the
+    machine did: a clock that is set must not make it another one. ``token``: what it asks for,
+    which need not be the one in the state folder.
+    """
 
     address: str
     pid: int
@@ -49,13 +53,20 @@ class ServerRecord:
 
 
 def process_start_time(pid: int) -> float:
-    """Seconds from the start of the machine to that of a process. Raises OSError if the process is gone."""
+    """Seconds from the start of the machine to that of a process.
+
+    Raises OSError if the process is gone.
+    """
     return read_process_stat(pid).started_at
 
 
 def state_folder(chosen: Path | str | None = None) -> Path:
-    """Return the state folder: ``chosen``, else KEEPSTEP_STATE_DIR, else the user's; absolute, not created."""
-    folder = chosen or os.environ.get("KEEPSTEP_STATE_DIR") or platformdirs.user_state_path("keepstep")
+    """Return the state folder: ``chosen``, else KEEPSTEP_STATE_DIR, else the user's; absolute, not
+    created.
+    """
+    folder = (
+        chosen or os.environ.get("KEEPSTEP_STATE_DIR") or platformdirs.user_state_path("keepstep")
+    )
     return Path(folder).expanduser().absolute()
 
 
@@ -68,7 +79,10 @@ def read_stored_token(folder: Path) -> str | None:
 
 
 def read_server_record(folder: Path, name: str = "server") -> ServerRecord | None:
-    """Return the record of the server that runs, or of the last one that did not end cleanly. None if there is none."""
+    """Return the record of the server that runs, or of the last one that did not end cleanly.
+
+    None if there is none.
+    """
     try:
         values = json.loads((folder / f"{name}.json").read_text())
         return ServerRecord(
@@ -101,15 +115,23 @@ def store_login(folder: Path, address: str, token: str, certificate: str = "") -
 def _stored_login(folder: Path) -> ServerAddress | None:
     try:
         values = json.loads((folder / LOGIN_FILE).read_text())
-        return ServerAddress(str(values["address"]), str(values["token"]), str(values.get("certificate", "")))
+        return ServerAddress(
+            str(values["address"]), str(values["token"]), str(values.get("certificate", ""))
+        )
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (ValueError, KeyError, TypeError) as error:
-        raise SettingsError(f"{folder / LOGIN_FILE} cannot be read; run `keepstep login` again, or `keepstep logout`") from error
+        raise SettingsError(
+            f"{folder / LOGIN_FILE} cannot be read; "
+            "run `keepstep login` again, or `keepstep logout`"
+        ) from error
 
 
-def find_server(state_dir: Path | str | None = None, address: str | None = None, token: str | None = None) -> ServerAddress:
-    """Return the given server and token, else KEEPSTEP_SERVER and KEEPSTEP_TOKEN, else the state folder's login, else its own server.
+def find_server(
+    state_dir: Path | str | None = None, address: str | None = None, token: str | None = None
+) -> ServerAddress:
+    """Return the given server and token, else KEEPSTEP_SERVER and KEEPSTEP_TOKEN, else the state
+    folder's login, else its own server.
 
     Raises ServerDown, SettingsError.
     """
@@ -121,12 +143,14 @@ def find_server(state_dir: Path | str | None = None, address: str | None = None,
         return ServerAddress(address, token, find_certificate(folder, address))
     login = _stored_login(folder)
     if login is not None and wanted in (None, _normalize_address(login.address)):
-        return ServerAddress(login.address, token or login.token, find_certificate(folder, login.address))
+        return ServerAddress(
+            login.address, token or login.token, find_certificate(folder, login.address)
+        )
     known = read_server_record(folder)
     if wanted and not _is_own_server(wanted, known):
         raise SettingsError(
-            f"KEEPSTEP_TOKEN: is not set; set it to the token of the server at {address}. The token in {folder} is for another server, "
-            "so it is not sent there"
+            f"KEEPSTEP_TOKEN: is not set; set it to the token of the server at {address}. "
+            f"The token in {folder} is for another server, so it is not sent there"
         )
     if known is None and (folder / MEMBERSHIP_FILE).exists():
         remedy = "run this command on the first machine, or sign in here with `keepstep login URL`"
@@ -142,27 +166,43 @@ def find_server(state_dir: Path | str | None = None, address: str | None = None,
 
 
 def find_certificate(folder: Path, address: str) -> str:
-    """Return the path of the certificate that the state folder's own server or its login has for ``address``; empty: none."""
+    """Return the path of the certificate that the state folder's own server or its login has for
+    ``address``; empty: none.
+    """
     for read in (read_server_record, _stored_login):
         # A client that has an address and a token needs no state folder.
         with suppress(OSError, SettingsError):
             known = read(folder)
-            if known and known.certificate and _normalize_address(known.address) == _normalize_address(address):
+            if (
+                known
+                and known.certificate
+                and _normalize_address(known.address) == _normalize_address(address)
+            ):
                 return known.certificate
     return ""
 
 
 def _is_own_server(place: tuple[str, str, int], known: ServerRecord | None) -> bool:
-    """Whether the server of a state folder listens there. Without a record it may be restarting, at any address of this machine."""
+    """Whether the server of a state folder listens there.
+
+    Without a record it may be restarting, at any address of this machine.
+    """
     return place == _normalize_address(known.address) if known else place[1] == THIS_MACHINE
 
 
 def _normalize_address(address: str) -> tuple[str, str, int]:
-    """Return (scheme, host, port), with one host for all names of this machine. Raises SettingsError."""
+    """Return (scheme, host, port), with one host for all names of this machine.
+
+    Raises SettingsError.
+    """
     try:
         url = urlsplit(address)
         if url.scheme in PORTS and url.hostname:
-            return url.scheme, THIS_MACHINE if url.hostname in LOOPBACK else url.hostname, url.port or PORTS[url.scheme]
+            return (
+                url.scheme,
+                THIS_MACHINE if url.hostname in LOOPBACK else url.hostname,
+                url.port or PORTS[url.scheme],
+            )
     except ValueError:  # the port is not a number
         pass
     raise SettingsError(f"KEEPSTEP_SERVER: {address!r} must be a URL such as http://127.0.0.1:8765")

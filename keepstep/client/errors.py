@@ -11,11 +11,17 @@ from typing import TYPE_CHECKING, Any, cast
 if TYPE_CHECKING:
     from keepstep.schemas import FieldProblem, Job, Problem
 
-HOW_TO_START = "start one with `keepstep up`, or use another with `keepstep login URL`, or with KEEPSTEP_SERVER and KEEPSTEP_TOKEN"
+HOW_TO_START = (
+    "start one with `keepstep up`, or use another with `keepstep login URL`, "
+    "or with KEEPSTEP_SERVER and KEEPSTEP_TOKEN"
+)
 
 
 class ClientError(Exception):
-    """Any error of this package. ``lines``: one text for each thing that is wrong, with its field, the limit and the remedy."""
+    """Any error of this package.
+
+    ``lines``: one text for each thing that is wrong, with its field, the limit and the remedy.
+    """
 
     _STATUS = 422
     _TITLE = "Invalid input"
@@ -27,7 +33,9 @@ class ClientError(Exception):
 
     @property
     def problem(self) -> Problem:
-        """The error as the REST API answers it: ``status``, ``code``, ``detail``, and ``errors`` with one entry for each bad field."""
+        """The error as the REST API answers it: ``status``, ``code``, ``detail``, and ``errors``
+        with one entry for each bad field.
+        """
         return {
             "type": "about:blank",
             "title": self._TITLE,
@@ -40,7 +48,11 @@ class ClientError(Exception):
 
 def _field(line: str) -> FieldProblem:
     field, colon, message = line.partition(": ")
-    return {"field": field, "message": message} if colon and " " not in field else {"field": "", "message": line}
+    return (
+        {"field": field, "message": message}
+        if colon and " " not in field
+        else {"field": "", "message": line}
+    )
 
 
 class BadInput(ClientError):
@@ -54,14 +66,21 @@ class SettingsError(ClientError):
 class ServerDown(ClientError):
     """No server answers, or it cannot help now (503).
 
-    ``nothing_listens``: no server is there, so trying again at once is of no use. ``after_s``: seconds after which trying again may help.
+    ``nothing_listens``: no server is there, so trying again at once is of no use. ``after_s``:
+    seconds after which trying again may help.
     """
 
     _STATUS = 503
     _TITLE = "Not available now"
     _CODE = "unavailable"
 
-    def __init__(self, what: str, nothing_listens: bool = True, after_s: float = 1.0, remedy: str = HOW_TO_START) -> None:
+    def __init__(
+        self,
+        what: str,
+        nothing_listens: bool = True,
+        after_s: float = 1.0,
+        remedy: str = HOW_TO_START,
+    ) -> None:
         super().__init__(f"{what}; {remedy}" if nothing_listens else what)
         self.what = what
         self.nothing_listens = nothing_listens
@@ -84,17 +103,32 @@ class StillRunning(ClientError, TimeoutError):
     _CODE = "timed_out"
 
     def __init__(self, job: Job, timeout: float) -> None:
-        super().__init__(f"{job['id']} is still {job['state']} ({job['reason']}) after {timeout:g} s")
+        super().__init__(
+            f"{job['id']} is still {job['state']} ({job['reason']}) after {timeout:g} s"
+        )
         self.job = job
 
 
 class ApiError(ClientError):
-    """The server refused the request. ``problem`` is its answer; decide by ``code``, which is stable."""
+    """The server refused the request.
+
+    ``problem`` is its answer; decide by ``code``, which is stable.
+    """
 
     def __init__(self, problem: Mapping[str, Any]) -> None:
-        whole = {"type": "about:blank", "title": "Error", "detail": "the server refused", "code": "", "errors": [], **problem}
+        whole = {
+            "type": "about:blank",
+            "title": "Error",
+            "detail": "the server refused",
+            "code": "",
+            "errors": [],
+            **problem,
+        }
         fields = whole["errors"] or ()
-        super().__init__(*[f"{e['field']}: {e['message']}" if e["field"] else e["message"] for e in fields] or [str(whole["detail"])])
+        super().__init__(
+            *[f"{e['field']}: {e['message']}" if e["field"] else e["message"] for e in fields]
+            or [str(whole["detail"])]
+        )
         self._answer = cast("Problem", whole)
 
     @property

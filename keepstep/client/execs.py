@@ -25,9 +25,11 @@ RETRY_S = 0.5
 
 
 class ExecHandle:
-    """A command in a job. Use it in a ``with`` block: it runs from the start of the block, and is killed at the end.
+    """A command in a job.
 
-    One thread may write while another reads. ``interrupt`` and ``resize`` also work in signal handlers."""
+    Use it in a ``with`` block: it runs from the start of the block, and is killed at the end. One
+    thread may write while another reads. ``interrupt`` and ``resize`` also work in signal handlers.
+    """
 
     def __init__(self, server: HttpTransport, path: str) -> None:
         self._server = server
@@ -48,7 +50,9 @@ class ExecHandle:
     def output(self) -> Iterator[ExecOutput]:
         """Yield the output piece by piece. The last piece has the exit code."""
         for number in itertools.count():
-            piece: ExecOutput = _retry_during_outage(self._server.get, f"{self._path}/output", number=number)
+            piece: ExecOutput = _retry_during_outage(
+                self._server.get, f"{self._path}/output", number=number
+            )
             if piece["stdout"] or piece["stderr"] or piece["exit_code"] is not None:
                 yield piece
             if piece["exit_code"] is not None:
@@ -94,5 +98,9 @@ def _retry_during_outage(call: Callable[..., Any], *arguments: Any, **options: A
             return call(*arguments, **options)
         except ServerDown as error:
             if time.monotonic() > deadline:
-                raise ServerDown(f"{error.what}; the node kills the command after {EXEC_LEASE_S:g} s without contact", False) from error
+                raise ServerDown(
+                    f"{error.what}; the node kills the command after {EXEC_LEASE_S:g} s without "
+                    "contact",
+                    False,
+                ) from error
         time.sleep(RETRY_S)

@@ -1,7 +1,7 @@
 """Sends requests to one server and reads its answers.
 
-Invariants: a request is repeated only where repeating cannot do the work twice, a submit always under one Idempotency-Key; the token goes
-to the server's address only.
+Invariants: a request is repeated only where repeating cannot do the work twice, a submit always
+under one Idempotency-Key; the token goes to the server's address only.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ CERTIFICATES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 
 @dataclass(frozen=True)
 class StreamEvent:
-    """One event of a followed log or history: ``log``, ``event``, ``job`` or ``end``, its data, and the id to continue from."""
+    """One event of a followed log or history: ``log``, ``event``, ``job`` or ``end``, its data, and
+    the id to continue from.
+    """
 
     kind: str
     data: dict[str, Any]
@@ -43,7 +45,10 @@ class StreamEvent:
 
 
 def build_ssl_context(address: str, certificate: str = "") -> ssl.SSLContext:
-    """Return whom to trust at ``address``. ``certificate``: the server's own, whatever its names. Raises OSError."""
+    """Return whom to trust at ``address``.
+
+    ``certificate``: the server's own, whatever its names. Raises OSError.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it trusts no one yet
     if certificate:
         context.check_hostname = False
@@ -53,12 +58,19 @@ def build_ssl_context(address: str, certificate: str = "") -> ssl.SSLContext:
         context.load_verify_locations(cadata=chain.partition(PEM_END)[0] + PEM_END)
         return context
     # Plain HTTP needs no certificates, which are slow to load.
-    return context if address.startswith("http:") and urlsplit(address).hostname in LOOPBACK else httpx.create_ssl_context()
+    return (
+        context
+        if address.startswith("http:") and urlsplit(address).hostname in LOOPBACK
+        else httpx.create_ssl_context()
+    )
 
 
 class HttpTransport:
-    """Talks to one server. Raises SettingsError when proxy or certificates of the environment cannot be used, ServerDown when nothing
-    answers, or it cannot now (503), ApiError when it refuses."""
+    """Talks to one server.
+
+    Raises SettingsError when proxy or certificates of the environment cannot be used, ServerDown
+    when nothing answers, or it cannot now (503), ApiError when it refuses.
+    """
 
     def __init__(self, address: str, token: str, certificate: str = "", reason: str = "") -> None:
         self.address = address
@@ -68,19 +80,29 @@ class HttpTransport:
         try:
             self._http = httpx.Client(
                 base_url=address,
-                headers={"Authorization": f"Bearer {token}"} | ({REASON_HEADER: quote(reason[:500], errors="replace")} if reason else {}),
+                headers={"Authorization": f"Bearer {token}"}
+                | ({REASON_HEADER: quote(reason[:500], errors="replace")} if reason else {}),
                 timeout=httpx.Timeout(30.0, connect=5.0),
                 trust_env=not local,
                 verify=build_ssl_context(address, certificate),
             )
         except OSError as error:  # of the certificates
             if certificate:
-                raise SettingsError(f"{certificate} is not a readable PEM certificate ({error}); copy it from the server again") from error
+                raise SettingsError(
+                    f"{certificate} is not a readable PEM certificate ({error}); "
+                    "copy it from the server again"
+                ) from error
             names = ", ".join(_list_set_variables(CERTIFICATES)) or "certificates"
-            raise SettingsError(f"{names}: cannot be read as certificates in PEM format ({error}); correct or unset it") from error
+            raise SettingsError(
+                f"{names}: cannot be read as certificates in PEM format ({error}); "
+                "correct or unset it"
+            ) from error
         except (httpx.InvalidURL, ValueError, ImportError) as error:
             names = ", ".join(self._proxies) or "KEEPSTEP_SERVER"
-            raise SettingsError(f"{names}: {_first_sentence(error)}; give a URL such as http://host:3128, or unset it") from error
+            raise SettingsError(
+                f"{names}: {_first_sentence(error)}; "
+                "give a URL such as http://host:3128, or unset it"
+            ) from error
 
     def close(self) -> None:
         self._http.close()
@@ -91,25 +113,56 @@ class HttpTransport:
     def get_within(self, route: str, timeout: httpx.Timeout, **params: Any) -> Any:
         return _parse_json(self._send("GET", route, params=params, timeout=timeout))
 
-    def post(self, path: str, body: dict[str, Any] | None = None, key: str | None = None, idempotent: bool = False, **options: Any) -> Any:
-        """``key``: the Idempotency-Key; without one the call is repeated only where it is ``idempotent`` by itself."""
+    def post(
+        self,
+        path: str,
+        body: dict[str, Any] | None = None,
+        key: str | None = None,
+        idempotent: bool = False,
+        **options: Any,
+    ) -> Any:
+        """``key``: the Idempotency-Key; without one the call is repeated only where it is
+        ``idempotent`` by itself.
+        """
         content = _encode_json(body or {})
         headers = {"Content-Type": "application/json", **({"Idempotency-Key": key} if key else {})}
         tries = TRIES if key or idempotent else 1
-        return _parse_json(self._send("POST", path, content=content, headers=headers, tries=tries, **options))
+        return _parse_json(
+            self._send("POST", path, content=content, headers=headers, tries=tries, **options)
+        )
 
-    def post_with_code(self, path: str, spec: dict[str, Any], code: IO[bytes], key: str | None) -> Any:
-        """Send a job spec and its zip as one form. The call may be repeated, so one that changes something needs a ``key``."""
+    def post_with_code(
+        self, path: str, spec: dict[str, Any], code: IO[bytes], key: str | None
+    ) -> Any:
+        """Send a job spec and its zip as one form.
+
+        The call may be repeated, so one that changes something needs a ``key``.
+        """
         parts = {"spec": ("job.json", _encode_json(spec)), "code": ("code.zip", code)}
         headers = {"Idempotency-Key": key} if key else {}
-        return _parse_json(self._send("POST", path, files=parts, headers=headers, timeout=httpx.Timeout(300.0, connect=5.0)))
+        return _parse_json(
+            self._send(
+                "POST",
+                path,
+                files=parts,
+                headers=headers,
+                timeout=httpx.Timeout(300.0, connect=5.0),
+            )
+        )
 
     def put(self, path: str, content: bytes) -> Any:
         """Send bytes, once. Also raises ServerDown if they stall."""
         headers = {"Content-Type": "application/octet-stream"}
         try:
             return _parse_json(
-                self._send("PUT", path, content=content, headers=headers, tries=1, timeout=httpx.Timeout(300.0, connect=5.0))
+                self._send(
+                    "PUT",
+                    path,
+                    content=content,
+                    headers=headers,
+                    tries=1,
+                    timeout=httpx.Timeout(300.0, connect=5.0),
+                )
             )
         except ApiError as error:
             if error.problem["status"] == 408:
@@ -169,7 +222,9 @@ class HttpTransport:
 
     def byte_range(self, route: str, start: int, end: int, **params: Any) -> Iterator[bytes]:
         """Yield the bytes from ``start`` up to ``end``. Raises ServerDown where they break off."""
-        with self._stream(route, params=params, headers={"Range": f"bytes={start}-{end - 1}"}) as response:
+        with self._stream(
+            route, params=params, headers={"Range": f"bytes={start}-{end - 1}"}
+        ) as response:
             # A proxy may have dropped the header.
             skip = 0 if response.status_code == 206 else start
             for chunk in response.iter_bytes():
@@ -177,9 +232,14 @@ class HttpTransport:
                 skip = max(0, skip - len(chunk))
 
     def follow(self, path: str, since: str | None, **params: Any) -> Iterator[StreamEvent]:
-        """Events of a log or of a history from behind ``since`` on. Raises ServerDown when the stream breaks before its end."""
+        """Events of a log or of a history from behind ``since`` on.
+
+        Raises ServerDown when the stream breaks before its end.
+        """
         headers = {"Accept": "text/event-stream", **({"Last-Event-ID": since} if since else {})}
-        with self._stream(path, params=_drop_none_values(params), headers=headers, timeout=PATIENT) as response:
+        with self._stream(
+            path, params=_drop_none_values(params), headers=headers, timeout=PATIENT
+        ) as response:
             yield from _parse_events(response.iter_lines())
 
     @contextmanager
@@ -199,7 +259,9 @@ class HttpTransport:
                 arrived = arrived or not error.nothing_listens
                 if last and arrived and method in ("POST", "DELETE"):
                     raise ServerDown(
-                        f"{error.what}; the server may have carried out the request anyway; check with `keepstep ls`", False
+                        f"{error.what}; the server may have carried out the request anyway; "
+                        "check with `keepstep ls`",
+                        False,
                     ) from error
                 if last or not arrived:
                     raise
@@ -218,19 +280,32 @@ class HttpTransport:
             refused = isinstance(error, httpx.ConnectError)
             if "CERTIFICATE_VERIFY_FAILED" in str(error):
                 remedy = (
-                    "if your own authority signed it, set SSL_CERT_FILE to that authority's certificate. If the server made it, "
-                    "copy server.crt from its state folder, and run `keepstep login URL --certificate server.crt`"
+                    "if your own authority signed it, set SSL_CERT_FILE to that authority's "
+                    "certificate. If the server made it, copy server.crt from its state folder, "
+                    "and run `keepstep login URL --certificate server.crt`"
                 )
-                raise SettingsError(f"the certificate of {self.address} is not trusted ({error}); {remedy}") from error
-            through = f" through the proxy that {' or '.join(self._proxies)} names" if self._proxies else ""
-            raise ServerDown(f"the server at {self.address} does not answer{through} ({error})", nothing_listens=refused) from error
+                raise SettingsError(
+                    f"the certificate of {self.address} is not trusted ({error}); {remedy}"
+                ) from error
+            through = (
+                f" through the proxy that {' or '.join(self._proxies)} names"
+                if self._proxies
+                else ""
+            )
+            raise ServerDown(
+                f"the server at {self.address} does not answer{through} ({error})",
+                nothing_listens=refused,
+            ) from error
 
     @staticmethod
     def _refused(response: httpx.Response) -> None:
         if response.has_redirect_location:
             here = response.url
             there = response.headers["Location"]
-            text = f"KEEPSTEP_SERVER: {here} redirects to {there}, where the token is not sent; set it to the address of the server itself"
+            text = (
+                f"KEEPSTEP_SERVER: {here} redirects to {there}, where the token is not sent; "
+                "set it to the address of the server itself"
+            )
             raise SettingsError(text)
         if response.status_code < 400:
             return
@@ -240,12 +315,16 @@ class HttpTransport:
         except (ValueError, RecursionError, AttributeError, LookupError, TypeError):
             # Something else than KeepStep has answered.
             detail = f"HTTP {response.status_code}: {response.text[:200]}"
-            refused = ApiError({"status": response.status_code, "code": "refused", "detail": detail})
+            refused = ApiError(
+                {"status": response.status_code, "code": "refused", "detail": detail}
+            )
         # A proxy sends 502 or 504 while the server is away.
         if response.status_code not in (502, 503, 504):
             raise refused
         after = response.headers.get("Retry-After", "")
-        raise ServerDown(str(refused), nothing_listens=False, after_s=float(after) if after.isdecimal() else 1.0)
+        raise ServerDown(
+            str(refused), nothing_listens=False, after_s=float(after) if after.isdecimal() else 1.0
+        )
 
 
 def _encode_json(body: dict[str, Any]) -> bytes:
@@ -261,7 +340,9 @@ def _drop_none_values(params: dict[str, Any]) -> dict[str, Any]:
 
 def _list_set_variables(names: Iterable[str]) -> list[str]:
     """Those variables of the environment that have a value, as they are written there."""
-    return [spelled for name in names for spelled in (name, name.lower()) if os.environ.get(spelled)]
+    return [
+        spelled for name in names for spelled in (name, name.lower()) if os.environ.get(spelled)
+    ]
 
 
 def _parse_json(response: httpx.Response) -> dict[str, Any]:
@@ -271,7 +352,10 @@ def _parse_json(response: httpx.Response) -> dict[str, Any]:
             raise ValueError
         return answer
     except (ValueError, RecursionError):
-        text = f"KEEPSTEP_SERVER: {response.url} is not a KeepStep server; set it to the address of one"
+        text = (
+            f"KEEPSTEP_SERVER: {response.url} is not a KeepStep server; "
+            "set it to the address of one"
+        )
         raise SettingsError(text) from None
 
 
@@ -285,4 +369,6 @@ def _parse_events(lines: Iterator[str]) -> Iterator[StreamEvent]:
     for line in lines:
         name, _, fields[name] = line.partition(": ")
         if not line and "data" in fields:
-            yield StreamEvent(fields.pop("event", ""), json.loads(fields.pop("data")), fields.get("id", ""))
+            yield StreamEvent(
+                fields.pop("event", ""), json.loads(fields.pop("data")), fields.get("id", "")
+            )

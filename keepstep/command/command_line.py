@@ -1,6 +1,8 @@
-"""Turns a `command` that is one string into program and arguments, and finds the Python program in them. PURE.
+"""Turns a `command` that is one string into program and arguments, and finds the Python program in
+them.
 
-A string is split as a shell would split it, so that `python train.py` keeps its warm start. Only one that needs a shell gets one.
+PURE. A string is split as a shell would split it, so that `python train.py` keeps its warm start.
+Only one that needs a shell gets one.
 """
 
 from __future__ import annotations
@@ -18,22 +20,31 @@ SHELL = ("bash", "-eo", "pipefail", "-c")
 _INTERPRETER = re.compile(r"python(3(\.\d+)?)?")
 # Without anything that a shell expands.
 _QUOTED = re.compile(rf"""'[^']*'|"(?:[^"\\$`]|\\["\\])*{POSSESSIVE}"|\\.""", re.DOTALL)
-_SYNTAX = re.compile(r"[|&;<>()$`*?{\n\r\\]|(?:^|\s)#|(?:^|[\s=])~|^\w+=|^(?:[.!]|cd|eval|exec|exit|source|time)(?:\s|$)")
+_SYNTAX = re.compile(
+    r"[|&;<>()$`*?{\n\r\\]|(?:^|\s)#|(?:^|[\s=])~|^\w+=|^(?:[.!]|cd|eval|exec|exit|source|time)(?:\s|$)"
+)
 
 
 def split_command(text: str) -> list[str]:
     """Return program and arguments. Raises ValueError if a quote is not closed."""
-    joined = _QUOTED.sub(lambda found: "" if found[0] == "\\\n" else found[0], text.lstrip().rstrip("\n"))
+    joined = _QUOTED.sub(
+        lambda found: "" if found[0] == "\\\n" else found[0], text.lstrip().rstrip("\n")
+    )
     if _SYNTAX.search(_QUOTED.sub("-", joined)):
         return [*SHELL, text]
     try:
         return shlex.split(joined)
     except ValueError:
-        raise ValueError("has a quote that is not closed; close it, or write the command as a list") from None
+        raise ValueError(
+            "has a quote that is not closed; close it, or write the command as a list"
+        ) from None
 
 
 def add_arguments(command: Sequence[str], arguments: Sequence[str]) -> list[str]:
-    """Return the command with more arguments for its program. Raises ValueError if it is a line of shell that has no place for them."""
+    """Return the command with more arguments for its program.
+
+    Raises ValueError if it is a line of shell that has no place for them.
+    """
     position = _find_shell_line(command)
     if position is None or not arguments:
         return [*command, *arguments]
@@ -42,7 +53,10 @@ def add_arguments(command: Sequence[str], arguments: Sequence[str]) -> list[str]
     if re.search(r"\$\{?[@*]", line):
         return [*command[:position], line, *rest, *arguments]
     if re.search(r"[|;\n]|(?<![<>])&|\s#", _QUOTED.sub("-", line.strip())):
-        raise ValueError('need a place in a command with several parts; write "$@" there, as in python train.py "$@" | tee log')
+        raise ValueError(
+            "need a place in a command with several parts; "
+            'write "$@" there, as in python train.py "$@" | tee log'
+        )
     return [*command[:position], f"{line.rstrip()} {shlex.join(arguments)}", *rest]
 
 

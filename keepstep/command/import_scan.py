@@ -1,4 +1,7 @@
-"""Reads from a program's source what it imports and which variables it sets. The result only chooses what to preload."""
+"""Reads from a program's source what it imports and which variables it sets.
+
+The result only chooses what to preload.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +42,21 @@ class ImportScan:
         self._texts: list[bytes] = []
 
     def find_quoted_names(self, program: PythonProgram) -> set[str]:
-        """Return the names that the program has in quotes, such as those of the variables that it reads."""
+        """Return the names that the program has in quotes, such as those of the variables that it
+        reads.
+        """
         list(self.read_program(program))
-        return {name.decode() for text in self._texts for name in re.findall(rb"""["'](\w+)["']""", text)}
+        return {
+            name.decode()
+            for text in self._texts
+            for name in re.findall(rb"""["'](\w+)["']""", text)
+        }
 
     def read_program(self, program: PythonProgram) -> Iterator[ImportAction]:
-        """Yield the program's acts in order. Those of its own modules come at the point of their import."""
+        """Yield the program's acts in order.
+
+        Those of its own modules come at the point of their import.
+        """
         if program.kind == "code":
             yield from self._read_source(program.argv[0], None, in_blocks=True)
         elif program.kind == "module":
@@ -64,7 +76,9 @@ class ImportScan:
             return
         yield from self._read_source(source, path, in_blocks)
 
-    def _read_source(self, source: str | bytes, path: Path | None, in_blocks: bool) -> Iterator[ImportAction]:
+    def _read_source(
+        self, source: str | bytes, path: Path | None, in_blocks: bool
+    ) -> Iterator[ImportAction]:
         self._texts.append(source.encode(errors="replace") if isinstance(source, str) else source)
         try:
             nodes = parse_import_actions(source, in_blocks)
@@ -78,12 +92,22 @@ class ImportScan:
             if _changes_unknown(node):
                 yield ImportAction("unknown", "", None, path, line)
             for module, level in _imports(node):
-                roots = [str(folder) for folder in path.parents[level - 1 : level]] if level and path else self._folders
+                roots = (
+                    [str(folder) for folder in path.parents[level - 1 : level]]
+                    if level and path
+                    else self._folders
+                )
                 sources = _sources(module, roots)
                 for own in sources:
                     yield from self.read_file(own, self._with_optional)
                 if not sources and not level:
-                    yield ImportAction("late import" if is_late else "import", module.partition(".")[0], module, path, line)
+                    yield ImportAction(
+                        "late import" if is_late else "import",
+                        module.partition(".")[0],
+                        module,
+                        path,
+                        line,
+                    )
 
 
 @lru_cache(MAX_FILES)  # a launcher scans its program several times
@@ -91,14 +115,21 @@ def parse_import_actions(source: str | bytes, in_blocks: bool) -> list[tuple[ast
     """Return the nodes that import or change something, and whether each is in a function."""
     tree = ast.parse(source)
     nodes = _walk_in_order(tree, False) if in_blocks else ((node, False) for node in tree.body)
-    return [(node, is_late) for node, is_late in nodes if _imports(node) or any(_assignments(node)) or _changes_unknown(node)]
+    return [
+        (node, is_late)
+        for node, is_late in nodes
+        if _imports(node) or any(_assignments(node)) or _changes_unknown(node)
+    ]
 
 
 def _walk_in_order(node: ast.AST, in_function: bool) -> Iterator[tuple[ast.AST, bool]]:
     """Yield each node, and whether it is in a function."""
     for child in ast.iter_child_nodes(node):
         yield child, in_function
-        yield from _walk_in_order(child, in_function or isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda))
+        yield from _walk_in_order(
+            child,
+            in_function or isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda),
+        )
 
 
 def _imports(node: ast.AST) -> list[tuple[str, int]]:
@@ -107,7 +138,10 @@ def _imports(node: ast.AST) -> list[tuple[str, int]]:
         return [(alias.name, 0) for alias in node.names]
     if isinstance(node, ast.ImportFrom):
         within = f"{node.module}." if node.module else ""
-        return [*([(node.module, node.level)] if node.module else []), *((within + alias.name, node.level) for alias in node.names)]
+        return [
+            *([(node.module, node.level)] if node.module else []),
+            *((within + alias.name, node.level) for alias in node.names),
+        ]
     return []
 
 
@@ -115,23 +149,40 @@ def _assignments(node: ast.AST) -> Iterator[tuple[str, str, str | None]]:
     """Yield assignments to environment variables whose names are literals in the code."""
     if isinstance(node, ast.Assign):
         for target in node.targets:
-            if isinstance(target, ast.Subscript) and _is_environ(target.value) and (name := _text(target.slice)):
+            if (
+                isinstance(target, ast.Subscript)
+                and _is_environ(target.value)
+                and (name := _text(target.slice))
+            ):
                 yield "set", name, _text(node.value)
     if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Attribute):
         return
     method = node.func.attr
     given = node.args
     pairs: list[tuple[ast.AST | None, ast.AST]] = []
-    if len(given) == 2 and (method == "putenv" or (method == "setdefault" and _is_environ(node.func.value))):
+    if len(given) == 2 and (
+        method == "putenv" or (method == "setdefault" and _is_environ(node.func.value))
+    ):
         pairs = [(given[0], given[1])]
     if method == "update" and _is_environ(node.func.value):
         pairs = [(ast.Constant(word.arg), word.value) for word in node.keywords]
-        pairs += [pair for one in given if isinstance(one, ast.Dict) for pair in zip(one.keys, one.values, strict=True)]
-    yield from (("default" if method == "setdefault" else "set", name, _text(value)) for key, value in pairs if (name := _text(key)))
+        pairs += [
+            pair
+            for one in given
+            if isinstance(one, ast.Dict)
+            for pair in zip(one.keys, one.values, strict=True)
+        ]
+    yield from (
+        ("default" if method == "setdefault" else "set", name, _text(value))
+        for key, value in pairs
+        if (name := _text(key))
+    )
 
 
 def _changes_unknown(node: ast.AST) -> bool:
-    """Whether the node may change the module path, what an import builds, or variables that ``_assignments`` cannot name."""
+    """Whether the node may change the module path, what an import builds, or variables that
+    ``_assignments`` cannot name.
+    """
     match node:
         case ast.Subscript(value=owner, ctx=ast.Del()) | ast.AugAssign(target=owner):
             return _is_environ(owner)
@@ -139,7 +190,11 @@ def _changes_unknown(node: ast.AST) -> bool:
             return _is_environ(owner) and not _text(key)
         case ast.Call(func=ast.Attribute(value=owner, attr="update" | "setdefault" | "pop")):
             return _is_environ(owner) and not any(_assignments(node))
-        case ast.Name(id="load_dotenv") | ast.Attribute(attr="load_dotenv") | ast.Attribute(value=ast.Name(id="sys"), attr="path"):
+        case (
+            ast.Name(id="load_dotenv")
+            | ast.Attribute(attr="load_dotenv")
+            | ast.Attribute(value=ast.Name(id="sys"), attr="path")
+        ):
             return True
         case ast.Attribute(attr="set_default_dtype" | "set_default_device" | "chdir"):
             return True
@@ -147,7 +202,9 @@ def _changes_unknown(node: ast.AST) -> bool:
 
 
 def _is_environ(node: ast.AST) -> bool:
-    return (isinstance(node, ast.Attribute) and node.attr == "environ") or (isinstance(node, ast.Name) and node.id == "environ")
+    return (isinstance(node, ast.Attribute) and node.attr == "environ") or (
+        isinstance(node, ast.Name) and node.id == "environ"
+    )
 
 
 def _text(node: ast.AST | None) -> str | None:
@@ -155,7 +212,9 @@ def _text(node: ast.AST | None) -> str | None:
 
 
 def _sources(module: str, roots: list[str]) -> list[Path]:
-    """Return the program's own files that an import runs, from the outermost package to the module."""
+    """Return the program's own files that an import runs, from the outermost package to
+    the module.
+    """
     names = accumulate(module.split("."), "{}.{}".format)
     return [path for name in names if (path := _source(name, roots)) is not None]
 

@@ -1,7 +1,9 @@
-"""Runs the user's Python program as ``__main__``, in a fork of the launcher or in a new interpreter that executes this file.
+"""Runs the user's Python program as ``__main__``, in a fork of the launcher or in a new interpreter
+that executes this file.
 
-The script sees the same ``__main__``, ``sys.argv`` and ``sys.path`` as with ``python train.py``. Until it starts, this file imports only
-what every interpreter has loaded anyway, so that the script's own modules take precedence.
+The script sees the same ``__main__``, ``sys.argv`` and ``sys.path`` as with ``python train.py``.
+Until it starts, this file imports only what every interpreter has loaded anyway, so that the
+script's own modules take precedence.
 """
 
 import os
@@ -20,7 +22,9 @@ _SAFE_PATH = getattr(sys.flags, "safe_path", sys.flags.isolated)  # Python 3.10 
 
 
 class PythonProgram:
-    """``flags`` are interpreter options, ``kind`` is one of KINDS, and ``argv`` starts with the script, the module or the code."""
+    """``flags`` are interpreter options, ``kind`` is one of KINDS, and ``argv`` starts with the
+    script, the module or the code.
+    """
 
     def __init__(self, interpreter: str, flags: list[str], kind: str, argv: list[str]) -> None:
         self.interpreter = interpreter
@@ -60,17 +64,23 @@ class PythonProgram:
         elif self.kind == "module" or _holds_modules(self.argv[0]):
             import runpy
 
-            runpy._run_module_as_main(self.argv[0] if self.kind == "module" else "__main__", self.kind == "module")  # type: ignore[attr-defined]
+            is_module = self.kind == "module"
+            module_name = self.argv[0] if is_module else "__main__"
+            runpy._run_module_as_main(module_name, is_module)  # type: ignore[attr-defined]
         else:
             _run_file(os.path.join(os.getcwd(), self.argv[0]), main.__dict__)
 
 
 def parse_python(command: list[str], python: str = sys.executable) -> PythonProgram | None:
-    """Parse ``[python, options..., script | -m module | -c code, ...]``. Return None for any other command.
+    """Parse ``[python, options..., script | -m module | -c code, ...]``.
 
-    A path to an interpreter counts only if it is ``python``, the one that runs the launcher."""
+    Return None for any other command. A path to an interpreter counts only if it is ``python``, the
+    one that runs the launcher.
+    """
     interpreter, *rest = command
-    if os.path.basename(interpreter) not in ("python", "python3") or ("/" in interpreter and interpreter != python):
+    if os.path.basename(interpreter) not in ("python", "python3") or (
+        "/" in interpreter and interpreter != python
+    ):
         return None
     flags: list[str] = []
     while rest:
@@ -87,7 +97,12 @@ def parse_python(command: list[str], python: str = sys.executable) -> PythonProg
             return None
         value = option[1:] or rest.pop(0)
         if option[0] in KINDS:
-            return PythonProgram(interpreter, [*flags, *([switches] if switches != "-" else [])], KINDS[option[0]], [value, *rest])
+            return PythonProgram(
+                interpreter,
+                [*flags, *([switches] if switches != "-" else [])],
+                KINDS[option[0]],
+                [value, *rest],
+            )
         flags += [switches + option[0], value]
     return None
 
@@ -118,7 +133,10 @@ def _run_file(path: str, space: dict[str, object]) -> None:
 
 
 def run_program(program: PythonProgram, report_error: "Callable[[BaseException], None]") -> int:
-    """Run the program and return the exit code that Python would give. ``report_error`` is called with the exception that ended it."""
+    """Run the program and return the exit code that Python would give.
+
+    ``report_error`` is called with the exception that ended it.
+    """
     rank = os.getpid()
     sys.meta_path.insert(0, ProjectPackages)  # type: ignore[arg-type]
     try:
@@ -142,7 +160,9 @@ def run_program(program: PythonProgram, report_error: "Callable[[BaseException],
 
 
 class ProjectPackages:
-    """Import hook that prefers a project's own package to the server's package of the same name, even without ``__init__.py``."""
+    """Import hook that prefers a project's own package to the server's package of the same name,
+    even without ``__init__.py``.
+    """
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> object:
@@ -167,7 +187,11 @@ def _print_traceback(error: BaseException) -> None:
     trace = error.__traceback__
     # It is frozen from Python 3.11 on.
     runpy_file = os.path.join(os.path.dirname(os.__file__), "runpy.py")
-    while trace is not None and trace.tb_frame.f_code.co_filename in (__file__, "<frozen runpy>", runpy_file):
+    while trace is not None and trace.tb_frame.f_code.co_filename in (
+        __file__,
+        "<frozen runpy>",
+        runpy_file,
+    ):
         trace = trace.tb_next
     error.__traceback__ = trace
     try:
@@ -181,8 +205,19 @@ def _print_traceback(error: BaseException) -> None:
 
 
 def cold_command(program: PythonProgram, facts: str) -> list[str]:
-    """Return the command that runs ``program`` in a new interpreter. ``facts`` is JSON for ``errors.report_error``."""
-    return [sys.executable, *program.flags, __file__, facts, program.interpreter, program.kind, *program.argv]
+    """Return the command that runs ``program`` in a new interpreter.
+
+    ``facts`` is JSON for ``errors.report_error``.
+    """
+    return [
+        sys.executable,
+        *program.flags,
+        __file__,
+        facts,
+        program.interpreter,
+        program.kind,
+        *program.argv,
+    ]
 
 
 def _main() -> int:
@@ -191,17 +226,27 @@ def _main() -> int:
     flags = sys.orig_argv[1 : -len(sys.argv)]
     facts, interpreter, kind, *argv = sys.argv[1:]
     environment = dict(os.environ)
-    return run_program(PythonProgram(interpreter, flags, kind, argv), lambda error: _report(error, facts, environment))
+    return run_program(
+        PythonProgram(interpreter, flags, kind, argv),
+        lambda error: _report(error, facts, environment),
+    )
 
 
 def _report(error: BaseException, facts: str, environment: dict[str, str]) -> None:
-    """Report the exception. This needs the standard library, so set aside any modules with which the script replaced it."""
+    """Report the exception.
+
+    This needs the standard library, so set aside any modules with which the script replaced it.
+    """
     library = os.path.dirname(os.__file__)
     path = sys.path[:]
     replaced = {}
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__file__", None)
-        if name.partition(".")[0] in sys.stdlib_module_names and file and not file.startswith(library):
+        if (
+            name.partition(".")[0] in sys.stdlib_module_names
+            and file
+            and not file.startswith(library)
+        ):
             replaced[name] = sys.modules.pop(name)
     sys.path.sort(key=lambda entry: not entry.startswith(library))
     try:
@@ -210,7 +255,8 @@ def _report(error: BaseException, facts: str, environment: dict[str, str]) -> No
         report_error(error, facts, environment)
     except Exception as problem:
         print(
-            f"keepstep: The job's incident will lack this exception, because recording it failed: {problem!r}",
+            "keepstep: The job's incident will lack this exception, because recording it failed: "
+            f"{problem!r}",
             file=sys.stderr,
         )
     finally:

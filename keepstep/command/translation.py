@@ -1,6 +1,8 @@
-"""Translates `torchrun`, `accelerate launch` and `deepspeed` in a job's command into the command of one rank. PURE.
+"""Translates `torchrun`, `accelerate launch` and `deepspeed` in a job's command into the command of
+one rank.
 
-Their options for meeting, restarts and logs have no effect, because KeepStep does those itself.
+PURE. Their options for meeting, restarts and logs have no effect, because KeepStep does those
+itself.
 """
 
 from __future__ import annotations
@@ -12,7 +14,10 @@ from keepstep.command.program import PythonProgram, parse_python
 from keepstep.frameworks.registry import base_framework
 
 ACCELERATE = "accelerate launch"
-DEFAULT_CONFIG = ACCELERATE + " would read {}, which is not part of the job; copy it into working_dir, and pass it with --config_file"
+DEFAULT_CONFIG = ACCELERATE + (
+    " would read {}, which is not part of the job; "
+    "copy it into working_dir, and pass it with --config_file"
+)
 ALL_GPUS = ("gpu", "auto", "xpu", "-1")
 
 
@@ -35,8 +40,9 @@ TOOLS = {
         "nnodes",
         "nproc_per_node nproc",
         "m module no_python standalone run_path",
-        """rdzv_backend rdzv_endpoint rdzv_id rdzv_conf node_rank master_addr master_port local_addr max_restarts monitor_interval
-        start_method shutdown_timeout role log_dir r redirects t tee local_ranks_filter logs_specs event_log_handler""",
+        """rdzv_backend rdzv_endpoint rdzv_id rdzv_conf node_rank master_addr master_port local_addr
+        max_restarts monitor_interval start_method shutdown_timeout role log_dir r redirects t tee
+        local_ranks_filter logs_specs event_log_handler""",
     ),
     "deepspeed": LaunchToolOptions(
         "num_nodes",
@@ -47,8 +53,9 @@ TOOLS = {
     ACCELERATE: LaunchToolOptions(
         "num_machines",
         "",
-        """m module no_python q quiet debug cpu multi_gpu same_network enable_cpu_affinity use_deepspeed use_fsdp use_megatron_lm
-        use_parallelism_config dynamo_use_fullgraph dynamo_use_dynamic dynamo_use_regional_compilation fp8_use_autocast_during_eval
+        """m module no_python q quiet debug cpu multi_gpu same_network enable_cpu_affinity
+        use_deepspeed use_fsdp use_megatron_lm use_parallelism_config dynamo_use_fullgraph
+        dynamo_use_dynamic dynamo_use_regional_compilation fp8_use_autocast_during_eval
         downcast_bf16 tpu tpu_cluster no_tpu_cluster tpu_use_sudo ipex use_xpu use_tp""",
         None,
     ),
@@ -68,42 +75,81 @@ class LaunchCommand:
     script: list[str]
 
     def command(self, local_rank: int | str = 0) -> list[str]:
-        python = [] if "no_python" in self.options else ["python", "-m"] if self.options.keys() & {"m", "module"} else ["python"]
-        added = [f"--local_rank={local_rank}"] if self.tool == "deepspeed" and "no_local_rank" not in self.options else []
+        python = (
+            []
+            if "no_python" in self.options
+            else ["python", "-m"]
+            if self.options.keys() & {"m", "module"}
+            else ["python"]
+        )
+        added = (
+            [f"--local_rank={local_rank}"]
+            if self.tool == "deepspeed" and "no_local_rank" not in self.options
+            else []
+        )
         return [*python, self.script[0], *added, *self.script[1:]]
 
     def reads_default_config(self) -> bool:
-        """Whether the tool would take settings from the file that `accelerate config` has left on a machine."""
+        """Whether the tool would take settings from the file that `accelerate config` has left on a
+        machine.
+        """
         return self.tool == ACCELERATE and not self.options.keys() & {"config_file", "cpu"}
 
     def per_node(self, nodes: int, gpus: int) -> int | None:
-        """Return the ranks per node that the options ask for; None if they leave it open. Raises BadCommand."""
+        """Return the ranks per node that the options ask for; None if they leave it open.
+
+        Raises BadCommand.
+        """
         total = self.options.get("num_processes")
         if total:
             if not total.isdecimal() or int(total[:9]) % nodes:
-                raise BadCommand(f"num_processes of {self.tool} is {total}, but must be a multiple of resources.nodes = {nodes}")
+                raise BadCommand(
+                    f"num_processes of {self.tool} is {total}, but must be a multiple of "
+                    f"resources.nodes = {nodes}"
+                )
             return int(total[:9]) // nodes
         default = "gpu" if self.tool == "deepspeed" else None
-        value = next((self.options[name] for name in TOOLS[self.tool].per_node.split() if name in self.options), default)
+        value = next(
+            (
+                self.options[name]
+                for name in TOOLS[self.tool].per_node.split()
+                if name in self.options
+            ),
+            default,
+        )
         if value is None or value in ALL_GPUS:
             return gpus if value and gpus else None
         if not value.isdecimal():
-            raise BadCommand(f"{self.tool} asks for {value!r} ranks per node; use a number, or leave the option out")
+            raise BadCommand(
+                f"{self.tool} asks for {value!r} ranks per node; "
+                "use a number, or leave the option out"
+            )
         return int(value[:9])
 
     def check(self, nodes: int, per_node: int | None, gpus: int) -> None:
-        """Raise BadCommand if the options contradict the job's resources. ``per_node``: None if the job leaves that open."""
+        """Raise BadCommand if the options contradict the job's resources.
+
+        ``per_node``: None if the job leaves that open.
+        """
         asked = self.options.get(name := TOOLS[self.tool].nodes, "-1")
         limits = [int(limit[:9]) if limit.isdecimal() else 0 for limit in asked.split(":")]
         if asked != "-1" and not limits[0] <= nodes <= limits[-1]:
-            raise BadCommand(f"{name} of {self.tool} is {asked}, but resources.nodes is {nodes}; change one of them")
+            raise BadCommand(
+                f"{name} of {self.tool} is {asked}, but resources.nodes is {nodes}; "
+                "change one of them"
+            )
         ranks = self.per_node(nodes, gpus)
         if per_node is not None and ranks not in (None, per_node):
-            raise BadCommand(f"{self.tool} would start {ranks} per node, but resources.processes_per_node is {per_node}; make them equal")
+            raise BadCommand(
+                f"{self.tool} would start {ranks} per node, but resources.processes_per_node is "
+                f"{per_node}; make them equal"
+            )
 
 
 def find_tool(command: Sequence[str]) -> tuple[str, list[str]] | None:
-    """Return the tool with which the command would start its own ranks, and the words that follow its name."""
+    """Return the tool with which the command would start its own ranks, and the words that follow
+    its name.
+    """
     if list(command[:2]) == ACCELERATE.split():
         return ACCELERATE, list(command[2:])
     # A path would mean different things on the server and on a node.
@@ -114,7 +160,9 @@ def find_tool(command: Sequence[str]) -> tuple[str, list[str]] | None:
 
 
 def is_launcher(program: PythonProgram) -> bool:
-    """Return whether a Python program belongs to a tool that starts ranks, even in a form that ``find_tool`` does not replace."""
+    """Return whether a Python program belongs to a tool that starts ranks, even in a form that
+    ``find_tool`` does not replace.
+    """
     name = program.argv[0]
     if program.kind == "module":
         return name.startswith(_PACKAGES)
@@ -132,9 +180,17 @@ def parse_launch(framework: str, command: Sequence[str]) -> LaunchCommand | None
     while rest and rest[0].startswith("-") and (word := rest.pop(0)) != "--":
         written, equals, value = word.partition("=")
         option = written.lstrip("-").replace("-", "_")
-        if tool.ignored is not None and option not in f"{tool.nodes} {tool.per_node} {tool.switches} {tool.ignored}".split():
-            raise BadCommand(f"KeepStep starts the ranks in place of {name}, and has no {written}; remove it, or write its full name")
-        options[option] = value if equals or option in tool.switches.split() or not rest else rest.pop(0)
+        if (
+            tool.ignored is not None
+            and option not in f"{tool.nodes} {tool.per_node} {tool.switches} {tool.ignored}".split()
+        ):
+            raise BadCommand(
+                f"KeepStep starts the ranks in place of {name}, and has no {written}; "
+                "remove it, or write its full name"
+            )
+        options[option] = (
+            value if equals or option in tool.switches.split() or not rest else rest.pop(0)
+        )
     if not rest:
         raise BadCommand(f"{name} names no script after its options; add one")
     return LaunchCommand(name, words, options, rest)

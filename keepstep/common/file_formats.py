@@ -1,4 +1,7 @@
-"""Tells from its structure whether a file was written to its end. Nothing is unpickled, and only headers and ends are read."""
+"""Tells from its structure whether a file was written to its end.
+
+Nothing is unpickled, and only headers and ends are read.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,9 @@ def _check_safetensors(file: BinaryIO, header_bytes: int, size: int) -> bool | N
         return None
     try:
         header = json.loads(file.read(header_bytes))
-        ends = [int(entry["data_offsets"][1]) for key, entry in header.items() if key != "__metadata__"]
+        ends = [
+            int(entry["data_offsets"][1]) for key, entry in header.items() if key != "__metadata__"
+        ]
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
         return False
     return size >= 8 + header_bytes + max(ends, default=0)

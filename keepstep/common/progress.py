@@ -1,4 +1,6 @@
-"""Shows progress between two steps on the status page, so that a long evaluation does not look like a hang."""
+"""Shows progress between two steps on the status page, so that a long evaluation does not look like
+a hang.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,10 @@ class ProgressHeartbeat:
             self._status_page.progress()
 
     def batch_wanted(self) -> None:
-        """Record that the thread that trains asks for its next batch. Other threads and processes may keep loading while it hangs."""
+        """Record that the thread that trains asks for its next batch.
+
+        Other threads and processes may keep loading while it hangs.
+        """
         if get_native_id() == self._thread:
             self.show()
 

@@ -26,7 +26,9 @@ class ProtectionTooLow(Exception):
 
 def open_status_page(environment: RankConfig) -> contextlib.closing[StatusPage]:
     assert environment.shm is not None
-    return contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank)))
+    return contextlib.closing(
+        StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
+    )
 
 
 def is_reporting(status: StatusView) -> bool:
@@ -34,10 +36,16 @@ def is_reporting(status: StatusView) -> bool:
 
 
 def publish_protection(environment: RankConfig, report: ProtectionReport) -> None:
-    """Leave the report for the agent. Raises ProtectionTooLow; the job then ends even if the script catches that."""
+    """Leave the report for the agent.
+
+    Raises ProtectionTooLow; the job then ends even if the script catches that.
+    """
     assert environment.shm is not None
     with contextlib.suppress(OSError):  # full shared memory must not end training
-        write_atomically(NodeFiles(environment.shm).protection(environment.place.rank), json.dumps(asdict(report)).encode())
+        write_atomically(
+            NodeFiles(environment.shm).protection(environment.place.rank),
+            json.dumps(asdict(report)).encode(),
+        )
     if report.level.is_below(environment.min_protection):
         raise ProtectionTooLow(report.describe_refusal(environment.min_protection))
 
@@ -53,7 +61,10 @@ def withdraw_protection(environment: RankConfig) -> bool:
 
 
 def require_protection(report: ProtectionReport) -> None:
-    """Apply ``report`` to a training that has neither restored nor stepped down. Raises ProtectionTooLow."""
+    """Apply ``report`` to a training that has neither restored nor stepped down.
+
+    Raises ProtectionTooLow.
+    """
     environment = read_environment()
     if environment.shm is None or threading.get_native_id() in stepped_aside:
         return
@@ -61,7 +72,9 @@ def require_protection(report: ProtectionReport) -> None:
     rank = environment.place.rank
     with contextlib.suppress(OSError, ValueError), open_status_page(environment) as status_page:
         status = status_page.read()
-        is_covered = files.protection(rank).exists() or (is_reporting(status) and status.restored_at)
+        is_covered = files.protection(rank).exists() or (
+            is_reporting(status) and status.restored_at
+        )
         if is_covered and not status.has_left_trainer:
             return
         # The job still has the level of that one.

@@ -1,4 +1,5 @@
-"""Reads a script's loops: which make stages, is there work after ``run.step()``, and does a restart repeat the whole loop?
+"""Reads a script's loops: which make stages, is there work after ``run.step()``, and does a restart
+repeat the whole loop?
 
 A name counts by the object that it holds, never by its spelling.
 """
@@ -27,7 +28,11 @@ class StageLoop(NamedTuple):
 
 
 class CallSurroundings(NamedTuple):
-    """``line`` stands for a call. The branches of an ``if`` with ``else``, or of a ``try``, share one: a restart may take the other."""
+    """``line`` stands for a call.
+
+    The branches of an ``if`` with ``else``, or of a ``try``, share one: a restart may take the
+    other.
+    """
 
     source: str | None
     line: int
@@ -35,14 +40,24 @@ class CallSurroundings(NamedTuple):
 
 
 def read_surroundings(call: UserFrame) -> CallSurroundings:
-    """Describe the place of a call that begins a stage. A loop that counts from ``run.steps`` makes no stages."""
+    """Describe the place of a call that begins a stage.
+
+    A loop that counts from ``run.steps`` makes no stages.
+    """
     source, path = _read(call)
-    choices = (node.lineno for node in path if (isinstance(node, ast.If) and node.orelse) or (isinstance(node, ast.Try) and node.handlers))
+    choices = (
+        node.lineno
+        for node in path
+        if (isinstance(node, ast.If) and node.orelse)
+        or (isinstance(node, ast.Try) and node.handlers)
+    )
     loops = []
     for loop in path:
         if isinstance(loop, ast.For) and not reads_steps(loop.iter, call.variables):
             names = [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)]
-            loops.append(StageLoop(loop.lineno, names, {node.attr for node in _attributes(loop.iter)}))
+            loops.append(
+                StageLoop(loop.lineno, names, {node.attr for node in _attributes(loop.iter)})
+            )
     return CallSurroundings(source, next(choices, call.line), loops)
 
 
@@ -62,28 +77,54 @@ class StepLoop(NamedTuple):
     work: str | None
 
 
-def find_step_loops(calls: Sequence[UserFrame], parts: Collection[Any], over_stages: Collection[tuple[str, int]]) -> list[StepLoop]:
-    """Return the loops of this stage around ``calls``, innermost first. ``over_stages`` has the (file, line) of those outside."""
+def find_step_loops(
+    calls: Sequence[UserFrame], parts: Collection[Any], over_stages: Collection[tuple[str, int]]
+) -> list[StepLoop]:
+    """Return the loops of this stage around ``calls``, innermost first.
+
+    ``over_stages`` has the (file, line) of those outside.
+    """
     loops: list[StepLoop] = []
     work: list[str] = []
     for call in calls:
         source, path = _read(call)
         name = os.path.basename(call.file)
         for parent, child in zip(path[-2::-1], path[:0:-1], strict=True):
-            later = (node for statement in _siblings_after(parent, child) for node in ast.walk(statement) if isinstance(node, ast.stmt))
-            work += [f"{name}:{node.lineno}" for node in later if _is_work(node, call.variables, parts)]
+            later = (
+                node
+                for statement in _siblings_after(parent, child)
+                for node in ast.walk(statement)
+                if isinstance(node, ast.stmt)
+            )
+            work += [
+                f"{name}:{node.lineno}" for node in later if _is_work(node, call.variables, parts)
+            ]
             if isinstance(parent, ast.For | ast.While):
                 if (call.file, parent.lineno) in over_stages:
                     return loops
-                is_fixed = isinstance(parent, ast.For) and _is_fixed(parent, _parse(source or ""), call.variables, parts)
-                loops.append(StepLoop(f"{name}:{parent.lineno}", isinstance(parent, ast.For), is_fixed, next(iter(work), None)))
+                is_fixed = isinstance(parent, ast.For) and _is_fixed(
+                    parent, _parse(source or ""), call.variables, parts
+                )
+                loops.append(
+                    StepLoop(
+                        f"{name}:{parent.lineno}",
+                        isinstance(parent, ast.For),
+                        is_fixed,
+                        next(iter(work), None),
+                    )
+                )
                 work = []
     return loops
 
 
 def _is_work(statement: ast.stmt, variables: Mapping[str, Any], parts: Collection[Any]) -> bool:
     match statement:
-        case ast.With(items=[ast.withitem(context_expr=ast.Call(func=ast.Attribute(value=owner, attr="phase"))), *_]):
+        case ast.With(
+            items=[
+                ast.withitem(context_expr=ast.Call(func=ast.Attribute(value=owner, attr="phase"))),
+                *_,
+            ]
+        ):
             return isinstance_by_name(_resolve(owner, variables), _RUN)
         case ast.Expr(value=ast.Call(func=ast.Attribute(value=owner))):
             part = _resolve(owner, variables)
@@ -98,12 +139,24 @@ def _is_work(statement: ast.stmt, variables: Mapping[str, Any], parts: Collectio
     return _is_among(part, parts)
 
 
-def _is_fixed(loop: ast.For, module: ast.AST, variables: Mapping[str, Any], parts: Collection[Any]) -> bool:
-    ranges = [node.args for node in ast.walk(loop.iter) if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "range"]
-    if not ranges or any(len(limits) > 1 and not isinstance(limits[0], ast.Constant) for limits in ranges):
+def _is_fixed(
+    loop: ast.For, module: ast.AST, variables: Mapping[str, Any], parts: Collection[Any]
+) -> bool:
+    ranges = [
+        node.args
+        for node in ast.walk(loop.iter)
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "range"
+    ]
+    if not ranges or any(
+        len(limits) > 1 and not isinstance(limits[0], ast.Constant) for limits in ranges
+    ):
         return False
     # A caller may have computed a number from the restored step.
-    derived = {node.arg for node in ast.walk(module) if isinstance(node, ast.arg) and isinstance(variables.get(node.arg), int)}
+    derived = {
+        node.arg
+        for node in ast.walk(module)
+        if isinstance(node, ast.arg) and isinstance(variables.get(node.arg), int)
+    }
 
     def may_be_restored(node: ast.AST) -> bool:
         match node:
@@ -115,13 +168,29 @@ def _is_fixed(loop: ast.For, module: ast.AST, variables: Mapping[str, Any], part
                     return True
         return any(map(may_be_restored, ast.iter_child_nodes(node)))
 
-    assignments = [node for node in ast.walk(module) if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign)]
+    assignments = [
+        node
+        for node in ast.walk(module)
+        if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign)
+    ]
     for assignment in sorted(assignments, key=lambda node: node.lineno):
-        if assignment.value and (reads_steps(assignment.value, variables) or may_be_restored(assignment.value)):
-            stored = (node for node in ast.walk(assignment) if isinstance(getattr(node, "ctx", None), ast.Store))
+        if assignment.value and (
+            reads_steps(assignment.value, variables) or may_be_restored(assignment.value)
+        ):
+            stored = (
+                node
+                for node in ast.walk(assignment)
+                if isinstance(getattr(node, "ctx", None), ast.Store)
+            )
             derived.update(getattr(node, "id", getattr(node, "attr", "")) for node in stored)
-    conditions = [node.test for node in ast.walk(loop) if isinstance(node, ast.While) or (isinstance(node, ast.If) and _has_jump(node))]
-    return not any(reads_steps(code, variables) or may_be_restored(code) for code in (loop.iter, *conditions))
+    conditions = [
+        node.test
+        for node in ast.walk(loop)
+        if isinstance(node, ast.While) or (isinstance(node, ast.If) and _has_jump(node))
+    ]
+    return not any(
+        reads_steps(code, variables) or may_be_restored(code) for code in (loop.iter, *conditions)
+    )
 
 
 def _has_jump(branch: ast.If) -> bool:
@@ -135,7 +204,9 @@ def _is_among(value: Any, parts: Collection[Any]) -> bool:
 
 
 def _resolve(node: ast.AST, variables: Mapping[str, Any]) -> Any:
-    """Return the object behind ``name`` or ``name.attribute``, or None if that would take running the script's code."""
+    """Return the object behind ``name`` or ``name.attribute``, or None if that would take running
+    the script's code.
+    """
     if isinstance(node, ast.Attribute):
         value = inspect.getattr_static(_resolve(node.value, variables), node.attr, None)
         return None if hasattr(type(value), "__get__") else value
@@ -145,7 +216,9 @@ def _resolve(node: ast.AST, variables: Mapping[str, Any]) -> Any:
 def _attributes(code: ast.AST) -> list[ast.Attribute]:
     """Return the attributes that are read and not called."""
     called = [node.func for node in ast.walk(code) if isinstance(node, ast.Call)]
-    return [node for node in ast.walk(code) if isinstance(node, ast.Attribute) and node not in called]
+    return [
+        node for node in ast.walk(code) if isinstance(node, ast.Attribute) and node not in called
+    ]
 
 
 def _read(call: UserFrame) -> tuple[str | None, list[ast.AST]]:
@@ -155,13 +228,20 @@ def _read(call: UserFrame) -> tuple[str | None, list[ast.AST]]:
         path: list[ast.AST] = [_parse(source)]
     except (OSError, ValueError, SyntaxError, RecursionError):
         return None, []
-    while inner := next((s for s in _statements(path[-1]) if s.lineno <= call.line <= (s.end_lineno or s.lineno)), None):
-        path = [inner] if isinstance(inner, ast.FunctionDef | ast.AsyncFunctionDef) else [*path, inner]
+    while inner := next(
+        (s for s in _statements(path[-1]) if s.lineno <= call.line <= (s.end_lineno or s.lineno)),
+        None,
+    ):
+        path = (
+            [inner] if isinstance(inner, ast.FunctionDef | ast.AsyncFunctionDef) else [*path, inner]
+        )
     return source, path
 
 
 def _statements(node: ast.AST) -> Iterator[ast.stmt]:
-    """Yield the statements directly inside a node, including those in ``except`` and ``case`` blocks."""
+    """Yield the statements directly inside a node, including those in ``except`` and ``case``
+    blocks.
+    """
     for child in ast.iter_child_nodes(node):
         if isinstance(child, ast.stmt):
             yield child

@@ -1,6 +1,7 @@
-"""Splits the time of a rank into the parts of ``StepTimes``. It runs at every step, so it only reads the clock and adds numbers.
+"""Splits the time of a rank into the parts of ``StepTimes``.
 
-Each moment belongs to one part at most, and the outermost wins: loading data during an evaluation counts as evaluation.
+It runs at every step, so it only reads the clock and adds numbers. Each moment belongs to one part
+at most, and the outermost wins: loading data during an evaluation counts as evaluation.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ class StepStopwatch:
 
     def reset(self, earlier: StepTimes | None = None) -> None:
         """Start from zero, or from the times of an earlier process of the rank."""
-        self._totals = [math.nan if value is None else value for value in vars(earlier or StepTimes(0, 0.0)).values()]
+        self._totals = [
+            math.nan if value is None else value
+            for value in vars(earlier or StepTimes(0, 0.0)).values()
+        ]
         self._spent: dict[int, float] = {}  # in the current step
         self._part: int | None = None  # running since ``_since``
         self._since = self._step_ended = 0.0
@@ -52,7 +56,10 @@ class StepStopwatch:
         self._switch(PART_OF_PHASE.get(phase))
 
     def timed(self, part: int, function: Callable[..., T]) -> Callable[..., T]:
-        """Wrap ``function`` so that its time counts as ``part``. Calls in other threads do not count: training continues meanwhile."""
+        """Wrap ``function`` so that its time counts as ``part``.
+
+        Calls in other threads do not count: training continues meanwhile.
+        """
 
         @wraps(function)
         def call(*args: Any, **options: Any) -> T:
@@ -106,9 +113,11 @@ STOPWATCH = StepStopwatch()  # one for the process, because data loaders do not 
 
 
 def timed(source: Iterable[T]) -> Iterator[T]:
-    """Yield the items of ``source``, and count the time that they take as waiting for data: ``for batch in timed(source):``.
+    """Yield the items of ``source``, and count the time that they take as waiting for data:
+    ``for batch in timed(source):``.
 
-    ``Batches`` of arrays and torch's data loaders are measured without it."""
+    ``Batches`` of arrays and torch's data loaders are measured without it.
+    """
     items = STOPWATCH.timed(DATA_WAIT, lambda: iter(source))()
     fetch = STOPWATCH.timed(DATA_WAIT, items.__next__)
     while True:

@@ -1,4 +1,6 @@
-"""Lets the trackers send what they hold before a paused rank is killed, which skips their exit handlers."""
+"""Lets the trackers send what they hold before a paused rank is killed, which skips their exit
+handlers.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +13,21 @@ FLUSHERS: dict[str, Callable[[], object]] = {}  # by tracker; its hook adds it
 
 
 def flush_trackers(limit_s: float = LIMIT_S) -> None:
-    """Flush all trackers at once. One that fails or hangs gets a line in the log, and does not hold up the job."""
-    threads = [threading.Thread(target=flush, name=name, daemon=True) for name, flush in FLUSHERS.items()]
+    """Flush all trackers at once.
+
+    One that fails or hangs gets a line in the log, and does not hold up the job.
+    """
+    threads = [
+        threading.Thread(target=flush, name=name, daemon=True) for name, flush in FLUSHERS.items()
+    ]
     deadline = time.monotonic() + limit_s
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
         if thread.is_alive():
-            print(f"keepstep: {thread.name} did not flush within {limit_s:g} s, so it may lack the last values", flush=True)
+            print(
+                f"keepstep: {thread.name} did not flush within {limit_s:g} s, "
+                "so it may lack the last values",
+                flush=True,
+            )

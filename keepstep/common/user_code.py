@@ -13,7 +13,13 @@ from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
 
 _OUR_FOLDER = f"{Path(__file__).parents[1]}/"
-_INSTALLED = ("site-packages", "dist-packages", _OUR_FOLDER, f"{Path(os.__file__).parent}/", "<frozen ")
+_INSTALLED = (
+    "site-packages",
+    "dist-packages",
+    _OUR_FOLDER,
+    f"{Path(os.__file__).parent}/",
+    "<frozen ",
+)
 # Not unpacked, copied or only read.
 _KEPT_LOCALS = re.compile(r"(?<!\*\*)(?<!% )(?<! in )(?<!dict\()\b(locals|vars)\(\)(?![.\[])")
 _user_packages: set[str] = set()  # installed folders and single modules
@@ -21,7 +27,10 @@ _trainer_caller: list[str] = []  # the same for the package that has started the
 
 
 class UserFrame(NamedTuple):
-    """A line of the user's code that is running. ``local_variables`` is None if reading them would change a dict of the script."""
+    """A line of the user's code that is running.
+
+    ``local_variables`` is None if reading them would change a dict of the script.
+    """
 
     file: str
     line: int
@@ -34,7 +43,9 @@ class UserFrame(NamedTuple):
 
 
 def adopt_calling_package() -> None:
-    """Treat the package that has called this function's caller as the user's code, even if it is installed."""
+    """Treat the package that has called this function's caller as the user's code, even if it is
+    installed.
+    """
     frame = sys._getframe(1).f_back
     if frame is None:
         return
@@ -46,7 +57,10 @@ def adopt_calling_package() -> None:
 
 
 def note_trainer_caller(library: str) -> None:
-    """Let the package that has called a trainer of the module ``library`` tell stages apart. It may be a library in all other respects."""
+    """Let the package that has called a trainer of the module ``library`` tell stages apart.
+
+    It may be a library in all other respects.
+    """
     frame = sys._getframe(1)
     while frame.f_back and frame.f_code.co_filename.startswith(_OUR_FOLDER):
         frame = frame.f_back
@@ -69,7 +83,9 @@ def is_user_file(file: str) -> bool:
 def is_installed(file: str) -> bool:
     if any(part in file for part in _INSTALLED):
         return True
-    return any(file.startswith(f"{folder}/") and _has_packages(folder) for folder in sys.path[1:] if folder)
+    return any(
+        file.startswith(f"{folder}/") and _has_packages(folder) for folder in sys.path[1:] if folder
+    )
 
 
 @lru_cache(maxsize=256)
@@ -92,29 +108,51 @@ def user_files(code: type | FunctionType | FrameType) -> tuple[str, ...]:
 @lru_cache(maxsize=4096)
 def _class_files(kind: type) -> tuple[str, ...]:
     files = (getattr(sys.modules.get(base.__module__), "__file__", None) for base in kind.__mro__)
-    return tuple(dict.fromkeys(file for file in files if file and file.endswith(".py") and is_user_file(file)))
+    return tuple(
+        dict.fromkeys(
+            file for file in files if file and file.endswith(".py") and is_user_file(file)
+        )
+    )
 
 
 def _user_frames(packages: tuple[str, ...]) -> list[FrameType]:
-    """Return the frames of the user's code in this thread, innermost first. The last is the script: those of the launcher are left out."""
+    """Return the frames of the user's code in this thread, innermost first.
+
+    The last is the script: those of the launcher are left out.
+    """
     frames = []
     frame = sys._getframe(1).f_back
     while frame is not None:
         if user_files(frame) or frame.f_code.co_filename.startswith(packages):
             frames.append(frame)
-        is_script = frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__"
+        is_script = (
+            frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__"
+        )
         frame = None if is_script else frame.f_back
     return frames
 
 
 def find_calls(*, with_trainer_caller: bool = False) -> list[UserFrame]:
-    """Return the user's lines that have led to this call, innermost first. Drop them soon, because they keep tensors alive."""
+    """Return the user's lines that have led to this call, innermost first.
+
+    Drop them soon, because they keep tensors alive.
+    """
     frames = _user_frames(tuple(_trainer_caller) if with_trainer_caller else ())
-    return [UserFrame(os.path.abspath(frame.f_code.co_filename), frame.f_lineno, _copy_locals(frame), frame.f_globals) for frame in frames]
+    return [
+        UserFrame(
+            os.path.abspath(frame.f_code.co_filename),
+            frame.f_lineno,
+            _copy_locals(frame),
+            frame.f_globals,
+        )
+        for frame in frames
+    ]
 
 
 def _copy_locals(frame: FrameType) -> dict[str, Any] | None:
-    """Before Python 3.13, ``f_locals`` writes a function's variables into the dict that ``locals()`` returns, and leaves them there."""
+    """Before Python 3.13, ``f_locals`` writes a function's variables into the dict that
+    ``locals()`` returns, and leaves them there.
+    """
     code = frame.f_code
     if sys.version_info >= (3, 13) or not code.co_flags & inspect.CO_OPTIMIZED:
         return dict(frame.f_locals)

@@ -1,4 +1,5 @@
-"""Follows the batches of one source from its hands to the training loop, so that a snapshot saves the position of training.
+"""Follows the batches of one source from its hands to the training loop, so that a snapshot saves
+the position of training.
 
 ``thread_handover`` tells which batch has reached the training thread.
 ``prefetch_depth`` tells how many of those still wait in a prefetcher. If neither
@@ -20,18 +21,30 @@ REMEMBERED_AFTER = 16  # batches that training has used
 WRONG = "so a restart may skip or repeat samples"
 UNKNOWN = (
     f"KeepStep cannot tell which batch of {{name}} training has reached, {WRONG}. "
-    "Iterate over {name} in the training loop, or in one thread that hands each batch over through a queue.Queue"
+    "Iterate over {name} in the training loop, or in one thread that hands each batch over "
+    "through a queue.Queue"
 )
 UNKNOWN_DEPTH = (
-    f"The steps fetch different numbers of batches from {{name}}. KeepStep cannot tell how many wait in a prefetcher, {WRONG}. "
-    "State that number before run.restore with keepstep.data.set_prefetch_depth({name}, N). Without a prefetcher, it is 0"
+    "The steps fetch different numbers of batches from {name}. "
+    f"KeepStep cannot tell how many wait in a prefetcher, {WRONG}. "
+    "State that number before run.restore with keepstep.data.set_prefetch_depth({name}, N). "
+    "Without a prefetcher, it is 0"
 )
-EARLY = f"The script began to read {{name}} before run.restore, {WRONG}. Create iterators, prefetchers and threads after run.restore"
-FORKED = f"Another process reads {{name}}, where KeepStep cannot follow it, {WRONG}. Read it in a thread, or use a loader's num_workers"
+EARLY = (
+    f"The script began to read {{name}} before run.restore, {WRONG}. "
+    "Create iterators, prefetchers and threads after run.restore"
+)
+FORKED = (
+    f"Another process reads {{name}}, where KeepStep cannot follow it, {WRONG}. "
+    "Read it in a thread, or use a loader's num_workers"
+)
 
 
 class BatchTracker:
-    """Create it in the training thread. ``warn`` takes a text with the placeholder {name}. Batches are numbered from 1."""
+    """Create it in the training thread.
+
+    ``warn`` takes a text with the placeholder {name}. Batches are numbered from 1.
+    """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self.warn = warn
@@ -74,11 +87,16 @@ class BatchTracker:
 
     @property
     def oldest_needed(self) -> int:
-        """The first batch whose position a snapshot may still ask for. While the depth is unknown, ``trained`` may go back."""
+        """The first batch whose position a snapshot may still ask for.
+
+        While the depth is unknown, ``trained`` may go back.
+        """
         return self.trained - REMEMBERED_AFTER - max(self.depth.counts, default=0)
 
     def needs_history(self) -> bool:
-        """Whether a snapshot may need the position before a later batch than the one that this thread fetches now."""
+        """Whether a snapshot may need the position before a later batch than the one that this
+        thread fetches now.
+        """
         return self.may_lag or get_ident() != self._trainer
 
     def begin_fetch(self) -> None:
@@ -129,7 +147,9 @@ class BatchTracker:
                 self._note_draws(1)
 
     def used(self) -> int:
-        """Return the last batch that the calling thread is done with: as of the last step, unless it has fetched more since."""
+        """Return the last batch that the calling thread is done with: as of the last step, unless
+        it has fetched more since.
+        """
         if not self.may_lag or (get_ident() != self._trainer and get_ident() in self._received):
             return self.handed_out
         if self.changed_since_step():
@@ -137,7 +157,10 @@ class BatchTracker:
         return self.trained
 
     def passed(self) -> int:
-        """Like ``used``, but an epoch counts as over once its last batch has arrived. The loop may skip that batch."""
+        """Like ``used``, but an epoch counts as over once its last batch has arrived.
+
+        The loop may skip that batch.
+        """
         received = self._received.get(get_ident(), 0)
         return received if received in self._ends else self.used()
 
@@ -145,8 +168,12 @@ class BatchTracker:
         return self._received.get(self._trainer, 0) != self._at_step
 
     def is_inside_step(self) -> bool:
-        """Like ``changed_since_step``, but whole passes since the last step do not count: they are a validation."""
-        return self.changed_since_step() and not (self.only_whole_passes and self._received[self._trainer] == self._ended_at)
+        """Like ``changed_since_step``, but whole passes since the last step do not count: they are
+        a validation.
+        """
+        return self.changed_since_step() and not (
+            self.only_whole_passes and self._received[self._trainer] == self._ended_at
+        )
 
     def step_finished(self, is_idle: bool) -> None:
         """``is_idle``: the step has taken its batches from other sources."""
@@ -202,13 +229,20 @@ class BatchTracker:
             self.trained = max(0, received - depth)
             return True
         # The prefetcher runs empty, so steps use batches without fetching any.
-        self.trained = min(received, max(received - depth, self.trained + min(sizes - {0}, default=1)))
+        self.trained = min(
+            received, max(received - depth, self.trained + min(sizes - {0}, default=1))
+        )
         return self.trained == received or len(sizes) == 1
 
     def _warn_about_draws(self) -> None:
-        """Warn if a prefetcher draws. With a depth of 1, it may be the loop that drew before the second batch, for dropout."""
+        """Warn if a prefetcher draws.
+
+        With a depth of 1, it may be the loop that drew before the second batch, for dropout.
+        """
         depth = self.depth.value or 0
-        drew = self._drew_between if self.threaded or depth > 1 else self._drew_inside and depth == 1
+        drew = (
+            self._drew_between if self.threaded or depth > 1 else self._drew_inside and depth == 1
+        )
         if drew and not self.is_guessed and not self.only_whole_passes:
             self._drew_inside = self._drew_between = False
             self.warn(AHEAD)

@@ -18,7 +18,8 @@ class SeekFailed(StateError):
 
     def __init__(self, *_: Any) -> None:  # a loader's worker passes its traceback
         super().__init__(
-            "KeepStep: The stream does not fit the state that the script has loaded into it. Keep its files and seed unchanged"
+            "KeepStep: The stream does not fit the state that the script has loaded into it. "
+            "Keep its files and seed unchanged"
         )
 
 

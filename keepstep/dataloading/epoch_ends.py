@@ -1,7 +1,8 @@
 """Keeps snapshots away from the last step of an epoch.
 
-A restart from that step would begin with the next epoch, and skip whatever the script does in between. So that snapshot is taken one step
-later. A failure in between repeats the last batch, and everything that follows it.
+A restart from that step would begin with the next epoch, and skip whatever the script does in
+between. So that snapshot is taken one step later. A failure in between repeats the last batch, and
+everything that follows it.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ class EpochEndTracker:
         return 0 < self._ends_in_a_row <= LONGEST_DELAY
 
     def can_delay(self) -> bool:
-        """Return whether the step that is finishing began or ends inside an epoch. Otherwise no step is safer than another."""
+        """Return whether the step that is finishing began or ends inside an epoch.
+
+        Otherwise no step is safer than another.
+        """
         return not all(self._was_between) or not all(self._read_between_epochs())
 
     def began_with_empty_pass(self) -> bool:
@@ -43,7 +47,11 @@ class EpochEndTracker:
         before = self._was_between
         self._was_between = self._read_between_epochs()
         # Validation data, and an epoch of one step, go from one end to the next.
-        ended = [source for source, old, now in zip(self._sources, before, self._was_between, strict=True) if now and not old]
+        ended = [
+            source
+            for source, old, now in zip(self._sources, before, self._was_between, strict=True)
+            if now and not old
+        ]
         is_end = any(self.includes_endless or not source.is_endless() for source in ended)
         self._ends_in_a_row = self._ends_in_a_row + 1 if is_end else 0
         self._asks_each_step = self._was_asked
@@ -52,7 +60,9 @@ class EpochEndTracker:
     def delays_stop(self) -> bool:
         """Return whether a stop should wait for the next step. Call it whenever the script asks.
 
-        A script that asks only between epochs would never stop. It stops without a snapshot of this step."""
+        A script that asks only between epochs would never stop. It stops without a snapshot of this
+        step.
+        """
         self._was_asked = True
         return self.is_now and self._asks_each_step
 

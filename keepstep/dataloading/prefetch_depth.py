@@ -1,6 +1,8 @@
-"""Counts how many batches a prefetcher in the training thread holds at the end of a step: its depth. PURE.
+"""Counts how many batches a prefetcher in the training thread holds at the end of a step: its
+depth.
 
-A prefetcher fills up in the first step, so that step fetches more than the later ones. This tells nothing if the later ones differ.
+PURE. A prefetcher fills up in the first step, so that step fetches more than the later ones. This
+tells nothing if the later ones differ.
 """
 
 from __future__ import annotations
@@ -11,7 +13,10 @@ COMPARED_STEPS = 8  # after which the answer is final
 
 
 def count_depth(counts: Sequence[int]) -> int | None:
-    """Return the depth, given the batches that each step has fetched. Return None if these do not show it."""
+    """Return the depth, given the batches that each step has fetched.
+
+    Return None if these do not show it.
+    """
     first, *later = counts
     if first == 1 or (later and first <= min(later)):
         return 0
@@ -21,7 +26,10 @@ def count_depth(counts: Sequence[int]) -> int | None:
 
 
 class PrefetchDepth:
-    """The depth behind one source. ``stated`` comes from the script, and ``restored`` from before a restart."""
+    """The depth behind one source.
+
+    ``stated`` comes from the script, and ``restored`` from before a restart.
+    """
 
     def __init__(self) -> None:
         self.stated: int | None = None
@@ -48,7 +56,10 @@ class PrefetchDepth:
         return not self.is_counting and self.counted not in (None, self.value)
 
     def add_step(self, count: int) -> None:
-        """Take the batches that a step has fetched. Leave out the steps in which a prefetcher runs empty or fills up again."""
+        """Take the batches that a step has fetched.
+
+        Leave out the steps in which a prefetcher runs empty or fills up again.
+        """
         if self.counts:
             self.sizes.add(count)
         if not self.is_counting:
@@ -61,6 +72,8 @@ class PrefetchDepth:
         self.is_counting = self.counts[0] > 1 and len(self.counts) <= COMPARED_STEPS
 
     def drop_short_step(self) -> None:
-        """Call it if the last step has turned out to end an epoch, where it may have found too few batches."""
+        """Call it if the last step has turned out to end an epoch, where it may have found too few
+        batches.
+        """
         if self.is_counting and not self.counted and self.counts[-1] < self.counts[0]:
             self.counts.pop()

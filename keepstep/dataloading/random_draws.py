@@ -1,4 +1,6 @@
-"""Notices random numbers that are drawn for batches where no snapshot sees them: ahead of training, or in a loader's workers."""
+"""Notices random numbers that are drawn for batches where no snapshot sees them: ahead of training,
+or in a loader's workers.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +16,32 @@ from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.protocol.notes import leave_note
 from keepstep.reasons import EventReason
 
-DIFFERS = "Each sample is still used once, but unless you seed each one, a restart augments it differently than an undisturbed run"
-AHEAD = (
-    f"Batches of {{name}} are prepared with random numbers before training reaches them. {DIFFERS}. For an exact resume, augment in the "
-    "training loop, or use Batches.loader with num_workers"
+DIFFERS = (
+    "Each sample is still used once, but unless you seed each one, "
+    "a restart augments it differently than an undisturbed run"
 )
-IN_WORKERS = f"The workers of {{name}} draw random numbers, which are not saved. {DIFFERS}. For an exact resume, use Batches.loader"
+AHEAD = (
+    "Batches of {name} are prepared with random numbers before training reaches them. "
+    f"{DIFFERS}. For an exact resume, augment in the training loop, "
+    "or use Batches.loader with num_workers"
+)
+IN_WORKERS = (
+    f"The workers of {{name}} draw random numbers, which are not saved. {DIFFERS}. "
+    "For an exact resume, use Batches.loader"
+)
 BATCHES_CHECKED = 8  # in each worker
 
 
 def global_generator_states() -> dict[str, Any]:
-    """Return the states of the global generators of Python, NumPy and torch, as far as these are loaded."""
+    """Return the states of the global generators of Python, NumPy and torch, as far as these are
+    loaded.
+    """
     states: dict[str, Any] = {"python": random.getstate()}
     numpy = sys.modules.get("numpy.random")
     if numpy:
-        states["numpy"] = [getattr(value, "tobytes", value.__repr__)() for value in numpy.get_state()]
+        states["numpy"] = [
+            getattr(value, "tobytes", value.__repr__)() for value in numpy.get_state()
+        ]
     torch = sys.modules.get("torch")
     if torch:
         states["torch"] = torch.get_rng_state().numpy().tobytes()
@@ -37,7 +50,10 @@ def global_generator_states() -> dict[str, Any]:
         module = sys.modules["torch"].get_device_module(kind)
         # All devices, because each thread has its own current one.
         if getattr(module, "is_initialized", bool)():
-            states[kind] = [module.get_rng_state(index).numpy().tobytes() for index in range(module.device_count())]
+            states[kind] = [
+                module.get_rng_state(index).numpy().tobytes()
+                for index in range(module.device_count())
+            ]
     return states
 
 
@@ -47,7 +63,9 @@ def has_drawn(before: dict[str, Any] | None, now: dict[str, Any]) -> bool:
 
 
 class WatchedCollate:
-    """Wraps a loader's ``collate_fn``, and calls ``warn`` in a worker that has drawn random numbers since its last batch."""
+    """Wraps a loader's ``collate_fn``, and calls ``warn`` in a worker that has drawn random numbers
+    since its last batch.
+    """
 
     def __init__(self, collate: Callable[[Any], Any], warn: Callable[[], None]) -> None:
         self.collate = collate
@@ -71,9 +89,18 @@ class WatchedCollate:
 
 
 def warn_from_spawned_worker(warning: str) -> None:
-    """Warn without the run, which only forks have. From Python 3.14 on, workers are not forks by default."""
+    """Warn without the run, which only forks have.
+
+    From Python 3.14 on, workers are not forks by default.
+    """
     text = warning.format(name="a loader")
     print(f"keepstep: {text}", flush=True)
     shm = os.environ.get("KEEPSTEP_SHM")
     if shm:
-        leave_note(Path(shm), int(os.environ.get("KEEPSTEP_RANK", 0)), EventReason.STATE_NOT_SAVED, text, text)
+        leave_note(
+            Path(shm),
+            int(os.environ.get("KEEPSTEP_RANK", 0)),
+            EventReason.STATE_NOT_SAVED,
+            text,
+            text,
+        )

@@ -1,4 +1,7 @@
-"""Decides whether a restart gets the order of a torch DataLoader back. What we cannot restore, we do not trust."""
+"""Decides whether a restart gets the order of a torch DataLoader back.
+
+What we cannot restore, we do not trust.
+"""
 
 from __future__ import annotations
 
@@ -12,21 +15,31 @@ LOADER = "torchdata.stateful_dataloader.stateful_dataloader.StatefulDataLoader"
 _LOST = "KeepStep cannot restore the order of {name}, so a restart may skip or repeat samples. "
 _OR_MARK = "If it gives the same order after a restart, pass it to keepstep.data.mark_repeatable"
 _DATASET = (
-    "Its dataset ({kind}) has no saved position. Use a dataset with indices, a stream of `datasets`, or a dataset with state_dict and "
-    f"load_state_dict in a StatefulDataLoader. {_OR_MARK}"
+    "Its dataset ({kind}) has no saved position. "
+    "Use a dataset with indices, a stream of `datasets`, "
+    f"or a dataset with state_dict and load_state_dict in a StatefulDataLoader. {_OR_MARK}"
 )
 _SAMPLER = (
-    "Its sampler ({kind}) has no saved state. Use shuffle=True, a DistributedSampler, or a sampler with state_dict and load_state_dict. "
+    "Its sampler ({kind}) has no saved state. "
+    "Use shuffle=True, a DistributedSampler, or a sampler with state_dict and load_state_dict. "
     f"{_OR_MARK}"
 )
 _UNORDERED = "Its workers may overtake each other. Remove in_order=False"
-_FIXED_ORDERS = ("torch.utils.data.SequentialSampler", "builtins.list", "builtins.tuple", "builtins.range", "numpy.ndarray")
+_FIXED_ORDERS = (
+    "torch.utils.data.SequentialSampler",
+    "builtins.list",
+    "builtins.tuple",
+    "builtins.range",
+    "numpy.ndarray",
+)
 
 
 def check_order(loader: Any, state: Any = None) -> str | None:
     """Return a warning with the placeholder {name}, or None if the order is safe.
 
-    ``state`` is the ``state_dict`` with which the loader resumes. None: its sampler runs again, with the same random numbers."""
+    ``state`` is the ``state_dict`` with which the loader resumes. None: its sampler runs again,
+    with the same random numbers.
+    """
     dataset = loader.dataset
     if loader.num_workers > 1 and not getattr(loader, "in_order", True):
         return _LOST + _UNORDERED
@@ -34,7 +47,9 @@ def check_order(loader: Any, state: Any = None) -> str | None:
         if state is None or _restores_sampler(loader, state):
             return None
         return _LOST + _SAMPLER.format(kind=type(sampler_of(loader)).__name__)
-    if (isinstance_by_name(loader, LOADER) and hasattr(dataset, "state_dict")) or _has_entry(state, "dataset_iter_state"):
+    if (isinstance_by_name(loader, LOADER) and hasattr(dataset, "state_dict")) or _has_entry(
+        state, "dataset_iter_state"
+    ):
         return None
     if isinstance_by_name(dataset, "accelerate.data_loader.IterableDatasetShard"):
         dataset = dataset.dataset
@@ -45,19 +60,33 @@ def check_order(loader: Any, state: Any = None) -> str | None:
 
 def sampler_of(loader: Any) -> Any:
     """Return the sampler that decides the order."""
-    return loader.sampler if loader.batch_sampler is None else getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
+    return (
+        loader.sampler
+        if loader.batch_sampler is None
+        else getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
+    )
 
 
 def _restores_sampler(loader: Any, state: Any) -> bool:
     sampler = sampler_of(loader)
     if (
-        isinstance_by_name(sampler, *_FIXED_ORDERS) or hasattr(sampler, REPEATABLE) or hasattr(sampler, "set_epoch")
+        isinstance_by_name(sampler, *_FIXED_ORDERS)
+        or hasattr(sampler, REPEATABLE)
+        or hasattr(sampler, "set_epoch")
     ):  # we restore that epoch
         return True
     if loader.batch_sampler is None:
-        return hasattr(sampler, "state_dict") or isinstance_by_name(sampler, "torchdata.stateful_dataloader.sampler.RandomSampler")
-    return hasattr(loader.batch_sampler, "state_dict") or _has_entry(state, "sampler_state") or _has_entry(state, "sampler_iter_state")
+        return hasattr(sampler, "state_dict") or isinstance_by_name(
+            sampler, "torchdata.stateful_dataloader.sampler.RandomSampler"
+        )
+    return (
+        hasattr(loader.batch_sampler, "state_dict")
+        or _has_entry(state, "sampler_state")
+        or _has_entry(state, "sampler_iter_state")
+    )
 
 
 def _has_entry(state: Any, key: str) -> bool:
-    return isinstance(state, dict) and (state.get(key) is not None or any(_has_entry(item, key) for item in state.values()))
+    return isinstance(state, dict) and (
+        state.get(key) is not None or any(_has_entry(item, key) for item in state.values())
+    )

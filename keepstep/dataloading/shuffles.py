@@ -1,10 +1,13 @@
 """Gives the shuffle of a streaming dataset a position, without saving its buffer.
 
-``datasets`` shuffles in rounds: it fills its buffer, permutes it, and hands out all but half. So each row leaves after a few rounds. We
-remember where the oldest round with a row still in the buffer began. A restart seeks to there, fills the buffer with stand-ins for the
-older rows, and drops what it has handed out since. That reads about ``buffer_size * (1 + log2(buffer_size) / 2)`` rows again.
+``datasets`` shuffles in rounds: it fills its buffer, permutes it, and hands out all but half. So
+each row leaves after a few rounds. We remember where the oldest round with a row still in the
+buffer began. A restart seeks to there, fills the buffer with stand-ins for the older rows, and
+drops what it has handed out since. That reads about ``buffer_size * (1 + log2(buffer_size) / 2)``
+rows again.
 
-The library's own code still decides the order. Import this module only if the script uses ``datasets``.
+The library's own code still decides the order. Import this module only if the script uses
+``datasets``.
 """
 
 from __future__ import annotations
@@ -28,7 +31,10 @@ _STAND_IN = -1  # in place of a round's number
 # The position is part of the state's ``type``, which the library never reads. It refuses a state
 # with keys that it does not know.
 _SEPARATOR = "|"
-_BUFFER_LOST = "keepstep: The stream's state was saved without KeepStep, so the samples that were in its shuffle buffer are skipped"
+_BUFFER_LOST = (
+    "keepstep: The stream's state was saved without KeepStep, "
+    "so the samples that were in its shuffle buffer are skipped"
+)
 
 
 def make_shuffles_seekable(operation: Any) -> Any:
@@ -36,7 +42,11 @@ def make_shuffles_seekable(operation: Any) -> Any:
     source = getattr(operation, "ex_iterable", None)
     if source is None:
         return operation
-    operation = _SeekableShuffle.of(operation) if type(operation) is BufferShuffledExamplesIterable else copy(operation)
+    operation = (
+        _SeekableShuffle.of(operation)
+        if type(operation) is BufferShuffledExamplesIterable
+        else copy(operation)
+    )
     operation.ex_iterable = make_shuffles_seekable(source)
     return operation
 
@@ -89,8 +99,14 @@ class _ShufflePosition(NamedTuple):
     def in_state(cls, state: dict[str, Any]) -> _ShufflePosition | None:
         if _SEPARATOR not in state["type"]:
             return None
-        _, seed, beside, handed_out, checksum, start = state["type"].split(_SEPARATOR, len(cls._fields))
-        return cls(int(seed), int(beside), int(handed_out), int(checksum), start) if int(beside) == _checksum_beside(state) else None
+        _, seed, beside, handed_out, checksum, start = state["type"].split(
+            _SEPARATOR, len(cls._fields)
+        )
+        return (
+            cls(int(seed), int(beside), int(handed_out), int(checksum), start)
+            if int(beside) == _checksum_beside(state)
+            else None
+        )
 
 
 @dataclass
@@ -113,27 +129,38 @@ class _UncopiedGenerator:
 
 
 class _ShufflePass:
-    """Stands on both sides of the library's shuffle. It marks each row with its round, and counts the marks that come out.
+    """Stands on both sides of the library's shuffle.
 
-    Its iterators raise SeekFailed if the seed or the source's rows are not those from before the restart."""
+    It marks each row with its round, and counts the marks that come out. Its iterators raise
+    SeekFailed if the seed or the source's rows are not those from before the restart.
+    """
 
     def __init__(self, shuffle: _SeekableShuffle) -> None:
         self._source = shuffle.ex_iterable
         self._state = shuffle._state_dict
         generator = deepcopy(shuffle.generator)
-        self._bits, self._kind = generator.bit_generator, self._state["type"].partition(_SEPARATOR)[0]
+        self._bits, self._kind = (
+            generator.bit_generator,
+            self._state["type"].partition(_SEPARATOR)[0],
+        )
         self._seed = update_checksum(_json(self._bits.state), 0)
         self._goal = _ShufflePosition.in_state(self._state)  # None once we have reached it
-        if not self._goal and _checksum_beside(self._state) != _checksum_beside(self._source._init_state_dict()):
+        if not self._goal and _checksum_beside(self._state) != _checksum_beside(
+            self._source._init_state_dict()
+        ):
             print(_BUFFER_LOST, flush=True)
         fresh: Any = self._state | {"type": self._kind}, self._bits.state, 0, 0
-        source, self._bits.state, self._stand_ins, self._checksum = json.loads(self._goal.start) if self._goal else fresh
+        source, self._bits.state, self._stand_ins, self._checksum = (
+            json.loads(self._goal.start) if self._goal else fresh
+        )
         self._source.load_state_dict(source)
         self._rounds: dict[int, _ShuffleRound] = {}
         self._number, self._taken, self._handed_out = -1, self._stand_ins, 0
         # None until the state shows the source's position in this round.
         self._beside: int | None = None
-        self._shuffle = BufferShuffledExamplesIterable(self, shuffle.buffer_size, _UncopiedGenerator(generator))
+        self._shuffle = BufferShuffledExamplesIterable(
+            self, shuffle.buffer_size, _UncopiedGenerator(generator)
+        )
 
     def rows(self) -> Iterator[Any]:
         for number, row in self._shuffle:
@@ -176,7 +203,12 @@ class _ShufflePass:
     def _begin_round(self) -> None:
         self._number = self._number + 1
         self._beside = None
-        start = [self._source.state_dict(), self._bits.state, self._taken - self._handed_out, self._checksum]
+        start = [
+            self._source.state_dict(),
+            self._bits.state,
+            self._taken - self._handed_out,
+            self._checksum,
+        ]
         self._rounds[self._number] = _ShuffleRound(_json(start), self._handed_out)
 
     def _take(self, count: int, content: Any) -> None:
@@ -185,7 +217,10 @@ class _ShufflePass:
         self._checksum = update_checksum(content, self._checksum)
 
     def _hand_out(self, counts: Mapping[int, int]) -> bool:
-        """Count rows that leave the buffer, by their round. Return False if they had already left before the restart."""
+        """Count rows that leave the buffer, by their round.
+
+        Return False if they had already left before the restart.
+        """
         oldest = self._oldest_round()
         self._handed_out += sum(counts.values())
         for number in counts.keys() - {_STAND_IN}:
@@ -197,7 +232,13 @@ class _ShufflePass:
             # For a script that loads this state without KeepStep.
             self._state.update(self._source.state_dict())
             self._beside = _checksum_beside(self._state)
-        position = _ShufflePosition(self._seed, self._beside, self._handed_out - oldest.handed_out, self._checksum, oldest.start)
+        position = _ShufflePosition(
+            self._seed,
+            self._beside,
+            self._handed_out - oldest.handed_out,
+            self._checksum,
+            oldest.start,
+        )
         self._state["type"] = f"{self._kind}{_SEPARATOR}{position.as_text()}"
         return True
 
@@ -211,7 +252,11 @@ class _ShufflePass:
 
     def _approach(self, goal: _ShufflePosition) -> None:
         if self._handed_out >= goal.handed_out:
-            if (self._seed, self._handed_out, self._checksum) != (goal.seed, goal.handed_out, goal.checksum):
+            if (self._seed, self._handed_out, self._checksum) != (
+                goal.seed,
+                goal.handed_out,
+                goal.checksum,
+            ):
                 raise SeekFailed
             self._goal = None
 
@@ -222,7 +267,10 @@ def _mark_rows(table: Any, number: int) -> Any:
 
 def _digests(table: Any) -> list[int]:
     """Hash a copy of the rows, because the buffers of a slice also hold its neighbors."""
-    return [xxhash.xxh3_64_intdigest(batch.serialize()) for batch in table.take(np.arange(len(table))).combine_chunks().to_batches()]
+    return [
+        xxhash.xxh3_64_intdigest(batch.serialize())
+        for batch in table.take(np.arange(len(table))).combine_chunks().to_batches()
+    ]
 
 
 def _checksum_beside(state: dict[str, Any]) -> int:

@@ -1,4 +1,6 @@
-"""Gives each source of data among the parts a ``BatchTracker``: ``Batches``, torchdata's StatefulDataLoader, and accelerate's loaders."""
+"""Gives each source of data among the parts a ``BatchTracker``: ``Batches``, torchdata's
+StatefulDataLoader, and accelerate's loaders.
+"""
 
 from __future__ import annotations
 
@@ -24,16 +26,20 @@ from keepstep.state.pickle_guard import restrict_pickle
 PREFETCHING = "prefetching"
 STATED_DEPTH = "keepstep_prefetch_depth"  # attribute; see ``keepstep.data.set_prefetch_depth``
 GUESSED = (
-    "When this state was saved, KeepStep could not tell which batch of {name} training had reached. A few samples may now be skipped or "
-    "repeated. To avoid that, call keepstep.data.set_prefetch_depth, and let a thread hand each batch over through a queue.Queue"
+    "When this state was saved, KeepStep could not tell which batch of {name} training had "
+    "reached. A few samples may now be skipped or repeated. "
+    "To avoid that, call keepstep.data.set_prefetch_depth, "
+    "and let a thread hand each batch over through a queue.Queue"
 )
 INEXACT = (
-    "{name} saves the state_dict of a streaming dataset, which leaves out buffered samples, so a restart may skip or repeat some. "
+    "{name} saves the state_dict of a streaming dataset, which leaves out buffered samples, "
+    "so a restart may skip or repeat some. "
     "Put the stream directly into a StatefulDataLoader, and pass only that loader to run.restore"
 )
 UNKNOWN_VERSION = (
-    "KeepStep cannot follow {name} with this version of torchdata or datasets, and saves only its own state_dict. A restart may skip or "
-    "repeat buffered samples. Upgrade both libraries and KeepStep"
+    "KeepStep cannot follow {name} with this version of torchdata or datasets, "
+    "and saves only its own state_dict. A restart may skip or repeat buffered samples. "
+    "Upgrade both libraries and KeepStep"
 )
 _EPOCHS = "keepstep_epochs"
 BATCHES = "keepstep.data.Batches"
@@ -55,22 +61,32 @@ class BatchTrackerGroup:
         self._has_trainer = False  # then its own position decides
 
     def follow(self, parts: Mapping[str, Any]) -> None:
-        """Follow the sources among the parts and their attributes, from their current position on."""
+        """Follow the sources among the parts and their attributes, from their current
+        position on.
+        """
         self.by_name = {}
         self._loaders = {}
         self._has_trainer = any(
-            isinstance_by_name(part, "keepstep.frameworks.pytorch.loaders.replay.DataPosition") for part in parts.values()
+            isinstance_by_name(part, "keepstep.frameworks.pytorch.loaders.replay.DataPosition")
+            for part in parts.values()
         )
         for part_name, part in parts.items():
             position = find_loader_position(part) if isinstance_by_name(part, *PREPARED) else None
             if position is not None:  # ``Run.restore`` has created it
-                position.feed.warn, self.by_name[part_name] = partial(self.warn, part_name), position.feed
+                position.feed.warn, self.by_name[part_name] = (
+                    partial(self.warn, part_name),
+                    position.feed,
+                )
                 position.feed.depth.stated = vars(part).get(STATED_DEPTH)
                 continue
-            if isinstance_by_name(part, STREAM) or holds_inexact_stream(part.dataset if isinstance_by_name(part, LOADER) else part):
+            if isinstance_by_name(part, STREAM) or holds_inexact_stream(
+                part.dataset if isinstance_by_name(part, LOADER) else part
+            ):
                 self.warn(part_name, INEXACT)
             held = {
-                f"{part_name}.{key}": value for key, value in getattr(part, "__dict__", {}).items() if isinstance_by_name(value, *_SOURCES)
+                f"{part_name}.{key}": value
+                for key, value in getattr(part, "__dict__", {}).items()
+                if isinstance_by_name(value, *_SOURCES)
             }
             for name, source in ({part_name: part} | held).items():
                 warn = partial(self.warn, name)
@@ -80,7 +96,9 @@ class BatchTrackerGroup:
                 if isinstance_by_name(source, BATCHES):
                     feed = source.feed or source.follow(BatchTracker(warn))
                 elif isinstance_by_name(source, LOADER):
-                    self._loaders[name] = _loaders.get(source) or _LoaderStates(source, BatchTracker(warn))
+                    self._loaders[name] = _loaders.get(source) or _LoaderStates(
+                        source, BatchTracker(warn)
+                    )
                     feed = self._loaders[name].feed
                 else:
                     continue
@@ -110,7 +128,11 @@ class BatchTrackerGroup:
         if own is None:
             return None
         sharing = (other for other in self._loaders.values() if other.generator is own.generator)
-        return own.generator_state() if own is min(sharing, key=lambda other: other.feed.only_whole_passes) else None
+        return (
+            own.generator_state()
+            if own is min(sharing, key=lambda other: other.feed.only_whole_passes)
+            else None
+        )
 
     def resume(self, state: Mapping[str, Any]) -> None:
         for name in state.keys() & self.by_name.keys():
@@ -147,7 +169,9 @@ def can_follow(part: Any) -> bool:
     """Return whether it is a StatefulDataLoader, and our patches fit it and its dataset."""
     if not (isinstance_by_name(part, LOADER) and STATEFUL_LOADER.fits(StatefulDataLoader=part)):
         return False
-    return not isinstance_by_name(part.dataset, STREAM) or STREAM_POSITION.fits(IterableDataset=part.dataset)
+    return not isinstance_by_name(part.dataset, STREAM) or STREAM_POSITION.fits(
+        IterableDataset=part.dataset
+    )
 
 
 def find_loader_position(part: Any) -> LoaderPosition | None:
@@ -163,9 +187,20 @@ def find_loader_position(part: Any) -> LoaderPosition | None:
 
 
 def holds_inexact_stream(owner: Any) -> bool:
-    """Whether an object with a ``state_dict`` has a stream of ``datasets`` whose own state is not enough."""
-    streams = [value for value in getattr(owner, "__dict__", {}).values() if isinstance_by_name(value, STREAM)]
-    if not (streams and hasattr(owner, "state_dict") and hasattr(owner, "__iter__") and "torch" in sys.modules):
+    """Whether an object with a ``state_dict`` has a stream of ``datasets`` whose own state is not
+    enough.
+    """
+    streams = [
+        value
+        for value in getattr(owner, "__dict__", {}).values()
+        if isinstance_by_name(value, STREAM)
+    ]
+    if not (
+        streams
+        and hasattr(owner, "state_dict")
+        and hasattr(owner, "__iter__")
+        and "torch" in sys.modules
+    ):
         return False
     from keepstep.dataloading.streams import has_exact_state
 
@@ -173,7 +208,9 @@ def holds_inexact_stream(owner: Any) -> bool:
 
 
 def _new_iterator(reference: Callable[[], Any]) -> Any:
-    """Create an iterator of a StatefulDataLoader, with an exact stream, and with workers that report their draws."""
+    """Create an iterator of a StatefulDataLoader, with an exact stream, and with workers that
+    report their draws.
+    """
     from keepstep.dataloading.streams import ExactStream
 
     loader = reference()
@@ -183,8 +220,16 @@ def _new_iterator(reference: Callable[[], Any]) -> Any:
         if states is not None:
             states.feed.warn(text)
 
-    dataset = ExactStream(loader.dataset, warn) if isinstance_by_name(loader.dataset, STREAM) else loader.dataset
-    collate = WatchedCollate(loader.collate_fn, partial(warn, IN_WORKERS)) if loader.num_workers else loader.collate_fn
+    dataset = (
+        ExactStream(loader.dataset, warn)
+        if isinstance_by_name(loader.dataset, STREAM)
+        else loader.dataset
+    )
+    collate = (
+        WatchedCollate(loader.collate_fn, partial(warn, IN_WORKERS))
+        if loader.num_workers
+        else loader.collate_fn
+    )
     with STATEFUL_LOADER.swap(loader, dataset=dataset, collate_fn=collate):
         iterator = type(loader)._get_iterator(loader)
     _follow_iterators_like(iterator, warn)
@@ -217,7 +262,9 @@ class _BatchesPosition(LoaderPosition):
 
 
 class _LoaderStates(LoaderPosition):
-    """Makes a loader's ``state_dict`` return the state that it had after the last batch that training has used."""
+    """Makes a loader's ``state_dict`` return the state that it had after the last batch that
+    training has used.
+    """
 
     def __init__(self, loader: Any, feed: BatchTracker) -> None:
         if loader._iterator is not None:
@@ -231,8 +278,14 @@ class _LoaderStates(LoaderPosition):
         self.generator = loader.generator
         self._restored_generator = None
         is_restored = "_get_iterator" in vars(loader)
-        STATEFUL_LOADER.replace(loader, state_dict=self._state_dict, _get_iterator=self._first_iterator)
-        if loader._initial_iter_for_state_dict and isinstance_by_name(loader.dataset, STREAM) and not is_restored:
+        STATEFUL_LOADER.replace(
+            loader, state_dict=self._state_dict, _get_iterator=self._first_iterator
+        )
+        if (
+            loader._initial_iter_for_state_dict
+            and isinstance_by_name(loader.dataset, STREAM)
+            and not is_restored
+        ):
             # An early state_dict has made an iterator without our stream.
             loader.load_state_dict(type(loader).state_dict(loader))
 
@@ -256,7 +309,9 @@ class _LoaderStates(LoaderPosition):
         loader: Any = self._loader()
         if not has_length(loader):
             return False
-        return world_size == 1 or isinstance_by_name(loader.sampler, "torch.utils.data.DistributedSampler")
+        return world_size == 1 or isinstance_by_name(
+            loader.sampler, "torch.utils.data.DistributedSampler"
+        )
 
     def began_with_empty_pass(self) -> bool:
         return self.feed.began_at_end
@@ -265,7 +320,11 @@ class _LoaderStates(LoaderPosition):
         """Return the loader as training has left it, or None if it has not moved since."""
         # Else only the loader itself knows that its pass has ended.
         may_move = self.feed.threaded and not self.feed.only_whole_passes
-        return self._states.get(self.feed.used()) if may_move or self.feed.used() < self.feed.handed_out else None
+        return (
+            self._states.get(self.feed.used())
+            if may_move or self.feed.used() < self.feed.handed_out
+            else None
+        )
 
     def _state_dict(self) -> Any:
         loader: Any = self._loader()
@@ -277,7 +336,9 @@ class _LoaderStates(LoaderPosition):
         return _generator_state(self._loader()) if after is None else after.generator
 
     def restore_generator(self, state: Any) -> None:
-        """torchdata restores the loader's ``generator`` without the seed that each epoch draws, so later epochs would get another order."""
+        """torchdata restores the loader's ``generator`` without the seed that each epoch draws, so
+        later epochs would get another order.
+        """
         loader: Any = self._loader()
         if state is None or self.generator is None:
             return
@@ -289,14 +350,18 @@ class _LoaderStates(LoaderPosition):
     def _remember(self, number: int, iterator: Any) -> None:
         loader = self._loader()
         self._states[number] = _StateAfterBatch(
-            copy_tree(iterator.state_dict()) | _epochs(loader), iterator._num_yielded, _generator_state(loader)
+            copy_tree(iterator.state_dict()) | _epochs(loader),
+            iterator._num_yielded,
+            _generator_state(loader),
         )
 
     def fetch(self, iterator: Any, fetch: Callable[[Any], Any]) -> Any:
         feed = self.feed
         loader: Any = self._loader()
         # Persistent workers start again with the same iterator.
-        if iterator is self._early() and (iterator._num_yielded or not getattr(loader, "persistent_workers", False)):
+        if iterator is self._early() and (
+            iterator._num_yielded or not getattr(loader, "persistent_workers", False)
+        ):
             feed.warn(EARLY)
         self._early = lambda: None
         if not feed.handed_out:
@@ -310,26 +375,39 @@ class _LoaderStates(LoaderPosition):
             raise
         if feed.needs_history():
             self._remember(feed.handed_out + 1, iterator)
-        for number in [number for number in list(self._states) if number < feed.oldest_needed or not feed.needs_history()]:
+        for number in [
+            number
+            for number in list(self._states)
+            if number < feed.oldest_needed or not feed.needs_history()
+        ]:
             del self._states[number]
         feed.hand_out()
         return batch
 
 
 def _epoch_holders(loader: Any) -> dict[str, Any]:
-    holders = {"sampler": sampler_of(loader), "batch_sampler": loader.batch_sampler, "dataset": loader.dataset}
+    holders = {
+        "sampler": sampler_of(loader),
+        "batch_sampler": loader.batch_sampler,
+        "dataset": loader.dataset,
+    }
     return {name: one for name, one in holders.items() if hasattr(type(one), "set_epoch")}
 
 
 def _epochs(loader: Any) -> dict[str, Any]:
-    """Return an addition to the loader's state: what the script has passed to ``set_epoch``, which decides the order."""
+    """Return an addition to the loader's state: what the script has passed to ``set_epoch``, which
+    decides the order.
+    """
     epochs = {name: getattr(one, "epoch", None) for name, one in _epoch_holders(loader).items()}
     epochs = {name: int(epoch) for name, epoch in epochs.items() if isinstance(epoch, Integral)}
     return {_EPOCHS: epochs} if epochs else {}
 
 
 def begin_restored_epoch(loader: Any, state: Mapping[str, Any]) -> None:
-    """Create the iterator of a loader that has loaded ``state``. Call it before restoring the global generators, because that draws."""
+    """Create the iterator of a loader that has loaded ``state``.
+
+    Call it before restoring the global generators, because that draws.
+    """
     # The script calls set_epoch too late for this iterator.
     for name, epoch in state.get(_EPOCHS, {}).items():
         if name in (holders := _epoch_holders(loader)):
@@ -357,7 +435,10 @@ def _patch_iterators(kind: Any) -> None:
     fetch = kind.__next__
 
     def followed(iterator: Any) -> Any:
-        states = next((states for loader, states in list(_loaders.items()) if loader._iterator is iterator), None)
+        states = next(
+            (states for loader, states in list(_loaders.items()) if loader._iterator is iterator),
+            None,
+        )
         return fetch(iterator) if states is None else states.fetch(iterator, fetch)
 
     STATEFUL_LOADER.replace(kind, __next__=followed)

@@ -1,7 +1,8 @@
 """Follows batches from thread to thread, through ``queue.Queue`` and ``concurrent.futures.Future``.
 
-A batch may be copied or changed on its way, so we do not follow the object. Whatever a thread puts into a queue gets the number of the
-newest batch that has reached this thread, and passes it to the thread that takes it out. We patch nothing until a second thread fetches.
+A batch may be copied or changed on its way, so we do not follow the object. Whatever a thread puts
+into a queue gets the number of the newest batch that has reached this thread, and passes it to the
+thread that takes it out. We patch nothing until a second thread fetches.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ _reached = _ThreadArrivals()
 
 
 def note_arrival(receive: ArrivalCallback, number: int) -> None:
-    """Note that a batch has reached this thread. ``receive`` is called in each thread that it reaches from here."""
+    """Note that a batch has reached this thread.
+
+    ``receive`` is called in each thread that it reaches from here.
+    """
     _patch_queues()
     _reached.numbers[receive] = max(number, _reached.numbers.get(receive, 0))
 

@@ -1,8 +1,10 @@
 """Reads the user's source to learn what each variable is for.
 
-Values alone cannot tell state from scratch: a batch, a loss and an averaged copy all change at every step. State is *carried*: its next
-value depends on its last one. We follow names, not objects, so the answers are estimates.
-A key is "name" for a variable, and ".name" for an attribute or a string key. How the user spells a name never matters.
+Values alone cannot tell state from scratch: a batch, a loss and an averaged copy all change at
+every step. State is *carried*: its next value depends on its last one. We follow names, not
+objects, so the answers are estimates.
+A key is "name" for a variable, and ".name" for an attribute or a string key. How the user spells a
+name never matters.
 """
 
 from __future__ import annotations
@@ -22,7 +24,19 @@ FILE_CHARS = 200_000
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _LOOPS = (ast.For, ast.While)
 # The frameworks' methods that ignore the old contents of an array or a generator.
-_OVERWRITES = {"copy_", "zero_", "fill_", "normal_", "uniform_", "random_", "bernoulli_", "fill", "assign", "seed", "manual_seed"}
+_OVERWRITES = {
+    "copy_",
+    "zero_",
+    "fill_",
+    "normal_",
+    "uniform_",
+    "random_",
+    "bernoulli_",
+    "fill",
+    "assign",
+    "seed",
+    "manual_seed",
+}
 
 
 class ScriptAnalysis:
@@ -48,7 +62,11 @@ class ScriptAnalysis:
             self._files.add(file)
             source = "".join(linecache.getlines(file))
             if len(source) < FILE_CHARS:
-                self.add(source, [call.line for call in calls], {name: value for call in calls for name, value in call.variables.items()})
+                self.add(
+                    source,
+                    [call.line for call in calls],
+                    {name: value for call in calls for name, value in call.variables.items()},
+                )
 
     def add(self, source: str, lines: Collection[int], variables: Mapping[str, Any]) -> None:
         try:
@@ -88,7 +106,9 @@ class ScriptAnalysis:
         match node:
             case ast.If(test=test) | ast.While(test=test):
                 for inner in ast.walk(test):
-                    if isinstance(inner, ast.Compare) and isinstance(inner.ops[0], ast.Lt | ast.LtE | ast.Gt | ast.GtE):
+                    if isinstance(inner, ast.Compare) and isinstance(
+                        inner.ops[0], ast.Lt | ast.LtE | ast.Gt | ast.GtE
+                    ):
                         self.steering |= _keys(inner)
             case ast.AugAssign(op=ast.Mult()):
                 self.steering.add(_key(node.target))
@@ -97,10 +117,14 @@ class ScriptAnalysis:
             case ast.BinOp(op=ast.Div()):
                 self.divisors |= _keys(node.right)
 
-    def _read_origins(self, tree: ast.AST, loops: Sequence[ast.AST], variables: Mapping[str, Any]) -> None:
+    def _read_origins(
+        self, tree: ast.AST, loops: Sequence[ast.AST], variables: Mapping[str, Any]
+    ) -> None:
         """Note what the script derives from the restored step or state before it trains."""
         training = set(ast.walk(loops[0])) if loops else set()
-        statements = (node for node in ast.walk(tree) if isinstance(node, ast.stmt) and node not in training)
+        statements = (
+            node for node in ast.walk(tree) if isinstance(node, ast.stmt) and node not in training
+        )
         for node in sorted(statements, key=lambda node: node.lineno):
             targets, value = _assignment(node)
             if isinstance(node, ast.Expr) and not _calls_restore(node):
@@ -117,13 +141,26 @@ class ScriptAnalysis:
                 self.from_restore.update(filter(None, targets))
 
     def _mentions_steps(self, code: ast.AST, variables: Mapping[str, Any]) -> bool:
-        owners = {_key(node.value) for node in ast.walk(code) if isinstance(node, ast.Attribute) and node.attr == "step"}
-        return bool(self.from_steps & _keys(code) or self.from_restore & owners) or reads_steps(code, variables)
+        owners = {
+            _key(node.value)
+            for node in ast.walk(code)
+            if isinstance(node, ast.Attribute) and node.attr == "step"
+        }
+        return bool(self.from_steps & _keys(code) or self.from_restore & owners) or reads_steps(
+            code, variables
+        )
 
     def _skips_ahead(self, loop: ast.For, variables: Mapping[str, Any]) -> bool:
         """Whether the loop finds its place again after a restart."""
-        skips = [node.test for node in loop.body if isinstance(node, ast.If) and isinstance(node.body[-1], ast.Continue)]
-        return any(self._mentions_steps(node, variables) or self.from_restore & _keys(node) for node in (loop.iter, *skips))
+        skips = [
+            node.test
+            for node in loop.body
+            if isinstance(node, ast.If) and isinstance(node.body[-1], ast.Continue)
+        ]
+        return any(
+            self._mentions_steps(node, variables) or self.from_restore & _keys(node)
+            for node in (loop.iter, *skips)
+        )
 
 
 class _StatementEffects:
@@ -157,7 +194,11 @@ class _StatementEffects:
                     self._set(targets, set(), None if guards is None else set())
                 elif value is not None:
                     self._set(targets, _keys(value), guards)
-                    self.constants.update(targets if isinstance(value, ast.Constant) and not isinstance(node, ast.AugAssign) else ())
+                    self.constants.update(
+                        targets
+                        if isinstance(value, ast.Constant) and not isinstance(node, ast.AugAssign)
+                        else ()
+                    )
                 change = _find_in_place_change(node)
                 if change is not None:
                     key, read = change
@@ -180,19 +221,27 @@ class _StatementEffects:
     def _set(self, targets: Collection[str], read: set[str], guards: set[str] | None) -> None:
         needs = self._origins(read)
         for key in targets:
-            self._needs[key] = needs if guards is None else needs | guards | self._needs.get(key, set())
+            self._needs[key] = (
+                needs if guards is None else needs | guards | self._needs.get(key, set())
+            )
         self._always.update(targets if guards is None else ())
 
 
 def _locals(nodes: Collection[ast.AST]) -> set[str]:
     """Return the local variables among the nodes of a function."""
-    stored = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-    shared = {name for node in nodes if isinstance(node, ast.Global | ast.Nonlocal) for name in node.names}
+    stored = {
+        node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
+    }
+    shared = {
+        name for node in nodes if isinstance(node, ast.Global | ast.Nonlocal) for name in node.names
+    }
     return (stored | {node.arg for node in nodes if isinstance(node, ast.arg)}) - shared
 
 
 def _separate_scopes(tree: ast.AST, lines: Collection[int]) -> None:
-    """Rename variables that do not outlive a call, so that the ``total`` of an evaluation is not that of the training loop."""
+    """Rename variables that do not outlive a call, so that the ``total`` of an evaluation is not
+    that of the training loop.
+    """
     for function in [node for node in ast.walk(tree) if isinstance(node, _FUNCTIONS)]:
         nodes = list(ast.walk(function))[1:]
         if not _contains(function, lines):
@@ -218,7 +267,9 @@ def _assignment(node: ast.AST) -> tuple[list[str], ast.AST | None]:
 
 
 def _is_fetch(value: ast.AST) -> bool:
-    """Whether this is ``next(...)``, or a tuple with it as in ``batch, self.upcoming = self.upcoming, next(batches)``."""
+    """Whether this is ``next(...)``, or a tuple with it as in ``batch, self.upcoming =
+    self.upcoming, next(batches)``.
+    """
     items = value.elts if isinstance(value, ast.Tuple) else [value]
     return any(isinstance(item, ast.Call) and _key(item.func) == "next" for item in items)
 
@@ -238,17 +289,31 @@ def _find_in_place_change(node: ast.AST) -> tuple[str, set[str]] | None:
         return _key(node.func.value), arguments
     if name.startswith("_foreach") and name.endswith("_") and node.args:
         return _key(node.args[0]), arguments
-    return (_key(node.func.value), _keys(node)) if re.fullmatch(r"[a-z_]*[a-z]_|assign_\w+", name) else None
+    return (
+        (_key(node.func.value), _keys(node))
+        if re.fullmatch(r"[a-z_]*[a-z]_|assign_\w+", name)
+        else None
+    )
 
 
 def _targets(node: ast.AST) -> list[str]:
-    return [key for item in node.elts for key in _targets(item)] if isinstance(node, ast.Tuple | ast.List) else [_key(node)]
+    return (
+        [key for item in node.elts for key in _targets(item)]
+        if isinstance(node, ast.Tuple | ast.List)
+        else [_key(node)]
+    )
 
 
 def _items(target: ast.AST, source: ast.AST) -> Iterator[tuple[str, str]]:
     """Pair the variables of a loop with what they are items of."""
-    if isinstance(source, ast.Call) and isinstance(target, ast.Tuple) and _key(source.func) in ("zip", "enumerate"):
-        for each, argument in zip(target.elts[_key(source.func) == "enumerate" :], source.args, strict=False):
+    if (
+        isinstance(source, ast.Call)
+        and isinstance(target, ast.Tuple)
+        and _key(source.func) in ("zip", "enumerate")
+    ):
+        for each, argument in zip(
+            target.elts[_key(source.func) == "enumerate" :], source.args, strict=False
+        ):
             yield from _items(each, argument)
     elif key := _key(source):
         yield from ((each, key) for each in _targets(target))
@@ -263,24 +328,38 @@ def _key(node: ast.AST) -> str:
     if isinstance(node, ast.Subscript):
         named = isinstance(node.slice, ast.Constant) and isinstance(node.slice.value, str)
         return f".{ast.literal_eval(node.slice)}" if named else _key(node.value)
-    return _key(node.func.value) if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) else ""
+    return (
+        _key(node.func.value)
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)
+        else ""
+    )
 
 
 def _keys(tree: ast.AST | None) -> set[str]:
     """Return all keys that occur in a piece of code."""
     nodes = list(ast.walk(tree)) if tree else []
     called = {id(node.func) for node in nodes if isinstance(node, ast.Call)}
-    found = {_key(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute | ast.Subscript) and id(node) not in called}
+    found = {
+        _key(node)
+        for node in nodes
+        if isinstance(node, ast.Name | ast.Attribute | ast.Subscript) and id(node) not in called
+    }
     return found - {""}
 
 
 def _calls_restore(code: ast.AST) -> bool:
-    return any(isinstance(node, ast.Call) and _key(node.func) == ".restore" for node in ast.walk(code))
+    return any(
+        isinstance(node, ast.Call) and _key(node.func) == ".restore" for node in ast.walk(code)
+    )
 
 
 def _loops_around(tree: ast.AST, line: int) -> list[ast.For | ast.While]:
     """Return the loops that contain a line within its function, innermost first."""
-    around = [node for node in ast.walk(tree) if isinstance(node, _LOOPS + _FUNCTIONS) and _contains(node, [line])]
+    around = [
+        node
+        for node in ast.walk(tree)
+        if isinstance(node, _LOOPS + _FUNCTIONS) and _contains(node, [line])
+    ]
     loops = []
     for node in reversed(around):
         if not isinstance(node, _LOOPS):
@@ -293,4 +372,8 @@ def _iterated_keys(source: ast.AST) -> set[str]:
     """Return the keys that a loop over ``source`` runs through."""
     if not isinstance(source, ast.Call):
         return {_key(source)}
-    return set() if _key(source.func) in ("range", "len") else {key for argument in source.args for key in _iterated_keys(argument)}
+    return (
+        set()
+        if _key(source.func) in ("range", "len")
+        else {key for argument in source.args for key in _iterated_keys(argument)}
+    )

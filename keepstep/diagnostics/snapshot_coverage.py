@@ -1,4 +1,6 @@
-"""Answers whether a snapshot holds a live object: by its memory, or by its value if an adapter saves copies."""
+"""Answers whether a snapshot holds a live object: by its memory, or by its value if an adapter
+saves copies.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,11 @@ class SavedStateIndex:
 
     @cached_property
     def _spans(self) -> list[tuple[str, int, int]]:
-        return sorted(span for span in map(arrays.memory_span, self._arrays.values()) if span and span[1] < span[2])
+        return sorted(
+            span
+            for span in map(arrays.memory_span, self._arrays.values())
+            if span and span[1] < span[2]
+        )
 
     @cached_property
     def _reach(self) -> list[tuple[str, int]]:
@@ -60,7 +66,10 @@ class SavedStateIndex:
         return before > 0 and self._reach[before - 1] > (device, start)
 
     def has_values(self, array: Any) -> bool:
-        """Whether a saved array has the same values. It may be more precise, as master weights are."""
+        """Whether a saved array has the same values.
+
+        It may be more precise, as master weights are.
+        """
         values = arrays.sample_values(array)
         for other in self._by_size.get(arrays.local_size(array), ()):
             if id(other) not in self._samples:
@@ -77,12 +86,21 @@ class SavedStateIndex:
     def has_number(self, key: str, value: Any) -> bool:
         """Whether the value is saved under that key, or under any if ``key`` is empty."""
         return (key, value) in self._numbers or (
-            not key and any(arrays.samples_equal(arrays.sample_values(one), [value]) for one in self._by_size[1][:64])
+            not key
+            and any(
+                arrays.samples_equal(arrays.sample_values(one), [value])
+                for one in self._by_size[1][:64]
+            )
         )
 
     def has_tree(self, tree: Any) -> bool:
         return any(
-            trees_equal(tree, node) for node in (self._by_size[arrays.local_size(tree)] if arrays.is_array(tree) else self._containers)
+            trees_equal(tree, node)
+            for node in (
+                self._by_size[arrays.local_size(tree)]
+                if arrays.is_array(tree)
+                else self._containers
+            )
         )
 
 

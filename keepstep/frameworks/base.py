@@ -76,7 +76,9 @@ class FrameworkAdapter(ABC):
         """
 
     @abstractmethod
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState) -> dict[str, Any]:
+    def apply(
+        self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState
+    ) -> dict[str, Any]:
         """Put the states that ``capture`` returned into the parts, and return the parts.
 
         Return a new object for a part that cannot change in place. In ``shared`` and
@@ -121,7 +123,9 @@ class FrameworkAdapter(ABC):
 
     # -- steps
 
-    def wait_for_step(self, parts: dict[str, Any], passed: Collection[str]) -> tuple[EventReason, str] | None:
+    def wait_for_step(
+        self, parts: dict[str, Any], passed: Collection[str]
+    ) -> tuple[EventReason, str] | None:
         """Wait until the parts are computed. Return a warning if they do not seem to train.
 
         Each ``step`` calls this first. ``passed`` names its arguments.
@@ -186,7 +190,9 @@ class FrameworkAdapter(ABC):
 
     # -- measuring
 
-    def trace(self, folder: Path, stop: Callable[[], None]) -> AbstractContextManager[object] | None:
+    def trace(
+        self, folder: Path, stop: Callable[[], None]
+    ) -> AbstractContextManager[object] | None:
         """Return a context that runs the profiler for ``keepstep profile``, if there is a profiler.
 
         At its end, the context writes one trace below ``folder``. ``stop`` ends it. Call that
@@ -212,7 +218,9 @@ class FrameworkAdapter(ABC):
         """
         return False
 
-    def trace_operations(self, folder: Path, stop: Callable[[], None]) -> AbstractContextManager[object]:
+    def trace_operations(
+        self, folder: Path, stop: Callable[[], None]
+    ) -> AbstractContextManager[object]:
         """Like ``trace``, but with the least overhead. The trace's name ends in ".xplane.pb"."""
         return nullcontext()
 

@@ -1,4 +1,8 @@
-"""Finds the exposed communication in a profile: the time in which a collective runs and nothing computes. PURE."""
+"""Finds the exposed communication in a profile: the time in which a collective runs and nothing
+computes.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,17 @@ STREAM = "Stream"
 # Kernels of GPUs, operations of TensorFlow, and instructions of XLA, which JAX may name after its
 # own functions.
 _COLLECTIVE = re.compile(
-    r"\b[nr]ccl|^(?!.*fusion)(collective|(ragged.)?all.?(reduce|gather|to.all)|reduce.scatter|p(sum|max|min|permute|broadcast))", re.I
+    r"\b[nr]ccl|^(?!.*fusion)(collective|(ragged.)?all.?(reduce|gather|to.all)|reduce.scatter|p(sum|max|min|permute|broadcast))",
+    re.I,
 )
 TraceSpan = tuple[float, float]
 
 
 class TraceEvent(NamedTuple):
-    """An operation or a step. ``device``: the whole CPU counts as one. ``lane``: a thread or stream. Times are nanoseconds."""
+    """An operation or a step.
+
+    ``device``: the whole CPU counts as one. ``lane``: a thread or stream. Times are nanoseconds.
+    """
 
     device: str
     lane: int
@@ -33,7 +41,10 @@ class TraceEvent(NamedTuple):
 
 
 def exposed_share(events: Iterable[TraceEvent]) -> float | None:
-    """Return the share of the marked steps, as the mean over the devices that run collectives. None if the steps show none."""
+    """Return the share of the marked steps, as the mean over the devices that run collectives.
+
+    None if the steps show none.
+    """
     steps: list[TraceSpan] = []
     devices: dict[str, list[TraceEvent]] = defaultdict(list)
     for event in events:
@@ -43,8 +54,13 @@ def exposed_share(events: Iterable[TraceEvent]) -> float | None:
             devices[event.device].append(event)
     exposed = []
     for operations in devices.values():
-        collectives = _clip_to_steps(steps, [each for each in operations if _COLLECTIVE.search(each.name)])
-        computing = _clip_to_steps(steps, [each for each in _keep_innermost(operations) if not _COLLECTIVE.search(each.name)])
+        collectives = _clip_to_steps(
+            steps, [each for each in operations if _COLLECTIVE.search(each.name)]
+        )
+        computing = _clip_to_steps(
+            steps,
+            [each for each in _keep_innermost(operations) if not _COLLECTIVE.search(each.name)],
+        )
         if collectives:
             exposed.append(_covered_time(collectives + computing) - _covered_time(computing))
     return fmean(exposed) / _covered_time(steps) if exposed else None
@@ -53,11 +69,17 @@ def exposed_share(events: Iterable[TraceEvent]) -> float | None:
 def _keep_innermost(operations: Sequence[TraceEvent]) -> list[TraceEvent]:
     """Leave out loops and calls. They last as long as the collectives inside them."""
     ordered = sorted(operations, key=lambda each: (each.lane, each.start, -each.end))
-    return [each for each, following in pairwise(ordered) if each.lane != following.lane or following.end > each.end] + ordered[-1:]
+    return [
+        each
+        for each, following in pairwise(ordered)
+        if each.lane != following.lane or following.end > each.end
+    ] + ordered[-1:]
 
 
 def _clip_to_steps(steps: Sequence[TraceSpan], operations: Sequence[TraceEvent]) -> list[TraceSpan]:
-    cut = ((max(start, each.start), min(end, each.end)) for start, end in steps for each in operations)
+    cut = (
+        (max(start, each.start), min(end, each.end)) for start, end in steps for each in operations
+    )
     return [(start, end) for start, end in cut if start < end]
 
 

@@ -1,4 +1,5 @@
-"""Saves state without a known framework: objects with ``state_dict``, random generators, and trees of arrays.
+"""Saves state without a known framework: objects with ``state_dict``, random generators, and trees
+of arrays.
 
 All state belongs to its rank, because we cannot know whether ranks hold equal copies.
 """
@@ -41,34 +42,47 @@ class PlainAdapter(FrameworkAdapter):
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         """Return (state that is equal on all ranks, state of this rank)."""
-        return {}, RankLocalState({name: capture_part(part, self.to_node) for name, part in parts.items()}, get_random_state())
+        return {}, RankLocalState(
+            {name: capture_part(part, self.to_node) for name, part in parts.items()},
+            get_random_state(),
+        )
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState) -> dict[str, Any]:
+    def apply(
+        self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState
+    ) -> dict[str, Any]:
         """Restore the state and return the parts. A plain tree is replaced by the saved one."""
         restored = {}
         for name, part in parts.items():
             state = own.parts[name]
             restored[name] = restore_part(
-                part, fill_in_place(state, part, own.replaced.get(name, ())) if is_tree(part) else state, self.from_node
+                part,
+                fill_in_place(state, part, own.replaced.get(name, ())) if is_tree(part) else state,
+                self.from_node,
             )
         set_random_state(own.random)
         return restored
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
-        """Reseed the random generators ``names`` (global ones or parts) for ``rank``, so that a new rank differs from the saved ones."""
+        """Reseed the random generators ``names`` (global ones or parts) for ``rank``, so that a new
+        rank differs from the saved ones.
+        """
         reseed_global_generators(names, rank)
         reseed_generators(names, parts, rank)
 
 
 def refuse_unsupported_part(name: str, part: Any) -> None:
-    """Raise StateError for a DataLoader that cannot save its position, and for Keras objects that we cannot save."""
+    """Raise StateError for a DataLoader that cannot save its position, and for Keras objects that
+    we cannot save.
+    """
     if any(kind.__module__.startswith("keras.") for kind in type(part).__mro__):
         refuse_keras_backend(f"restore: {name}")
     data = sys.modules.get("torch.utils.data")
     if data is not None and isinstance(part, data.DataLoader) and not hasattr(part, "state_dict"):
         raise StateError(
-            f"restore: {name} is a torch DataLoader, whose position cannot be saved. Use data = keepstep.data.Batches(len(dataset), "
-            "batch_size) and iterate over data.loader(dataset, num_workers=...), or use torchdata's StatefulDataLoader"
+            f"restore: {name} is a torch DataLoader, whose position cannot be saved. "
+            "Use data = keepstep.data.Batches(len(dataset), "
+            "batch_size) and iterate over data.loader(dataset, num_workers=...), "
+            "or use torchdata's StatefulDataLoader"
         )
 
 
@@ -77,6 +91,7 @@ def refuse_keras_backend(subject: str) -> None:
     backend = sys.modules["keras"].backend.backend()
     if backend != "tensorflow":
         raise StateError(
-            f"{subject}: KeepStep cannot resume Keras on the {backend} backend, because a restart would lose the optimizer's state. "
+            f"{subject}: KeepStep cannot resume Keras on the {backend} backend, "
+            "because a restart would lose the optimizer's state. "
             "Set `framework: tensorflow` and `env: {KERAS_BACKEND: tensorflow}` in the job spec"
         )

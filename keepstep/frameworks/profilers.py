@@ -1,4 +1,7 @@
-"""Keeps KeepStep's profile out of the way of a script's own. JAX and TensorFlow allow only one at a time."""
+"""Keeps KeepStep's profile out of the way of a script's own.
+
+JAX and TensorFlow allow only one at a time.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,13 @@ from keepstep.patches.patch import LibraryPatch
 
 
 @contextmanager
-def stop_before_profilers(patch: LibraryPatch, stop: Callable[[], None], starts: Iterable[tuple[Any, str]]) -> Iterator[None]:
-    """Call ``stop`` before each function in ``starts``, given as (owner, name). Raises RuntimeError if the patch is off."""
+def stop_before_profilers(
+    patch: LibraryPatch, stop: Callable[[], None], starts: Iterable[tuple[Any, str]]
+) -> Iterator[None]:
+    """Call ``stop`` before each function in ``starts``, given as (owner, name).
+
+    Raises RuntimeError if the patch is off.
+    """
 
     def stop_first(start: Any, /, *args: Any, **options: Any) -> Any:
         stop()
@@ -21,5 +29,7 @@ def stop_before_profilers(patch: LibraryPatch, stop: Callable[[], None], starts:
         for owner, name in starts:
             undo.enter_context(patch.wrap(owner, **{name: stop_first}))
         if not patch.is_on:
-            raise RuntimeError(f"the patch {patch.name} is off, so a profile could collide with one of the script")
+            raise RuntimeError(
+                f"the patch {patch.name} is off, so a profile could collide with one of the script"
+            )
         yield

@@ -46,7 +46,9 @@ class BottleneckAdvice:
     """What to tell a user whose job waits for data, or whose waits KeepStep cannot see."""
 
     faster_data: str = "Load the next batch in the background, or move the files to local disk."
-    measure_data: str = "Wrap the data source of your loop: `for batch in keepstep.data.timed(source)`."
+    measure_data: str = (
+        "Wrap the data source of your loop: `for batch in keepstep.data.timed(source)`."
+    )
     measure_communication: str = "Compare the step time with that of a single rank."
 
 
@@ -92,25 +94,53 @@ class FrameworkSpec:
     libraries: tuple[str, ...] = ()
 
 
-KERAS_3_FIT = "Keras 3 cannot run `model.fit` on several workers. Use `import tf_keras as keras`, or write your own training loop"
-FIT_CAVEAT = "On several workers, `model.fit` needs `import tf_keras as keras`. Ignore this if your script has that line, or its own loop"
+KERAS_3_FIT = (
+    "Keras 3 cannot run `model.fit` on several workers. "
+    "Use `import tf_keras as keras`, or write your own training loop"
+)
+FIT_CAVEAT = (
+    "On several workers, `model.fit` needs `import tf_keras as keras`. "
+    "Ignore this if your script has that line, or its own loop"
+)
 ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
-_MEASURE_IN_TRIAL = "Run `keepstep study preflight`, which measures it in a short trial. If that cannot, run `keepstep profile`."
+_MEASURE_IN_TRIAL = (
+    "Run `keepstep study preflight`, which measures it in a short trial. "
+    "If that cannot, run `keepstep profile`."
+)
 
 
-def tf_config_variables(peers: Sequence[str], rank: int, roles: Sequence[str] = ()) -> dict[str, str]:
+def tf_config_variables(
+    peers: Sequence[str], rank: int, roles: Sequence[str] = ()
+) -> dict[str, str]:
     roles = roles or ["worker"] * len(peers)
-    cluster = {name: [peer for peer, role in zip(peers, roles, strict=True) if role == name] for name in dict.fromkeys(roles)}
-    return {"TF_CONFIG": json.dumps({"cluster": cluster, "task": {"type": roles[rank], "index": roles[:rank].count(roles[rank])}})}
+    cluster = {
+        name: [peer for peer, role in zip(peers, roles, strict=True) if role == name]
+        for name in dict.fromkeys(roles)
+    }
+    return {
+        "TF_CONFIG": json.dumps(
+            {
+                "cluster": cluster,
+                "task": {"type": roles[rank], "index": roles[:rank].count(roles[rank])},
+            }
+        )
+    }
 
 
 def jax_variables(peers: Sequence[str], rank: int, roles: Sequence[str]) -> dict[str, str]:
-    return {"JAX_COORDINATOR_ADDRESS": peers[0], "JAX_NUM_PROCESSES": str(len(peers)), "JAX_PROCESS_ID": str(rank)}
+    return {
+        "JAX_COORDINATOR_ADDRESS": peers[0],
+        "JAX_NUM_PROCESSES": str(len(peers)),
+        "JAX_PROCESS_ID": str(rank),
+    }
 
 
 BASES = {
     "pytorch": FrameworkSpec(
-        strategies=(StrategySpec("ddp", rank_per_gpu=True, always_distributed=True), StrategySpec("auto", rank_per_gpu=True)),
+        strategies=(
+            StrategySpec("ddp", rank_per_gpu=True, always_distributed=True),
+            StrategySpec("auto", rank_per_gpu=True),
+        ),
         title="PyTorch",
         adapter="keepstep.frameworks.pytorch.adapter:TorchAdapter",
         module="torch",
@@ -164,7 +194,10 @@ BASES = {
             "_engine_run_backward (torch/autograd/graph.py",  # the gradients' all-reduce
         ),
         may_wait=("(torch/distributed/", "(torch/cuda/nccl.py"),
-        shared_gpus="NCCL refuses that. Lower processes_per_node or raise gpus_per_node, unless your script creates a gloo group itself",
+        shared_gpus=(
+            "NCCL refuses that. Lower processes_per_node or raise gpus_per_node, "
+            "unless your script creates a gloo group itself"
+        ),
         errors=FrameworkErrors(
             lost_peer=("Socket Timeout", "failed to recv, got 0 bytes"),
             out_of_memory=("can't allocate memory",),
@@ -172,14 +205,22 @@ BASES = {
             child_killed=("is killed by signal", "exited unexpectedly"),
         ),
         advice=BottleneckAdvice(
-            faster_data="Raise the DataLoader's num_workers (up to one per free core), or move the files to local disk.",
-            measure_communication="Pass the DDP or FSDP module to run.restore. If you use neither, run `keepstep profile`.",
+            faster_data=(
+                "Raise the DataLoader's num_workers (up to one per free core), "
+                "or move the files to local disk."
+            ),
+            measure_communication=(
+                "Pass the DDP or FSDP module to run.restore. "
+                "If you use neither, run `keepstep profile`."
+            ),
         ),
     ),
     "tensorflow": FrameworkSpec(
         strategies=(
             StrategySpec("mirrored", one_process=True),
-            StrategySpec("multi_worker_mirrored", peer_variables=tf_config_variables, caveat=FIT_CAVEAT),
+            StrategySpec(
+                "multi_worker_mirrored", peer_variables=tf_config_variables, caveat=FIT_CAVEAT
+            ),
             StrategySpec(
                 "parameter_server",
                 peer_variables=tf_config_variables,
@@ -193,11 +234,22 @@ BASES = {
         module="tensorflow",
         implied_by=("keras", "tf_keras"),
         extra="tensorflow",
-        preload=("tensorflow", "keras", "keepstep.frameworks.tensorflow.adapter", "keepstep.run", "keepstep.keras"),
+        preload=(
+            "tensorflow",
+            "keras",
+            "keepstep.frameworks.tensorflow.adapter",
+            "keepstep.run",
+            "keepstep.keras",
+        ),
         environment={"TF_CPP_MIN_LOG_LEVEL": "2"},
         reserved=("TF_CONFIG",),
         read_at_import={"tensorflow": ("TF_", "TF2_"), "keras": ("KERAS_",)},
-        read_later=("TF_CPP_MIN_LOG_LEVEL", "TF_CPP_MAX_VLOG_LEVEL", "TF_FORCE_GPU_ALLOW_GROWTH", "TF_GPU_ALLOCATOR"),
+        read_later=(
+            "TF_CPP_MIN_LOG_LEVEL",
+            "TF_CPP_MAX_VLOG_LEVEL",
+            "TF_FORCE_GPU_ALLOW_GROWTH",
+            "TF_GPU_ALLOCATOR",
+        ),
         may_wait=("(tensorflow/python/eager/execute.py", "(tensorflow/python/eager/context.py"),
         errors=FrameworkErrors(
             lost_peer=(
@@ -207,8 +259,14 @@ BASES = {
             out_of_memory_types=("ResourceExhaustedError",),
         ),
         advice=BottleneckAdvice(
-            faster_data="Pass num_parallel_calls to the dataset's map and end it with prefetch, or move the files to local disk.",
-            measure_data="Run `keepstep profile`, and look at IteratorGetNext. In your own loop, wrap the dataset in keepstep.data.timed.",
+            faster_data=(
+                "Pass num_parallel_calls to the dataset's map and end it with prefetch, "
+                "or move the files to local disk."
+            ),
+            measure_data=(
+                "Run `keepstep profile`, and look at IteratorGetNext. "
+                "In your own loop, wrap the dataset in keepstep.data.timed."
+            ),
             measure_communication=_MEASURE_IN_TRIAL,
         ),
     ),
@@ -230,7 +288,12 @@ BASES = {
         preloadable=("datasets", "flax", "optax"),
         reserved=("JAX_COORDINATOR_ADDRESS", "JAX_PROCESS_ID", "JAX_NUM_PROCESSES"),
         read_at_import={"jax": ("JAX_",)},
-        may_wait=("(jax/experimental/multihost_utils.py", "(jax/_src/array.py", "block_until_ready (jax/", "(keepstep/frameworks/jax"),
+        may_wait=(
+            "(jax/experimental/multihost_utils.py",
+            "(jax/_src/array.py",
+            "block_until_ready (jax/",
+            "(keepstep/frameworks/jax",
+        ),
         runtime="/jaxlib/",
         errors=FrameworkErrors(
             lost_peer=("Gloo context initialization failed",),
@@ -238,7 +301,9 @@ BASES = {
         ),
         advice=BottleneckAdvice(measure_communication=_MEASURE_IN_TRIAL),
     ),
-    "plain": FrameworkSpec(strategies=(StrategySpec(None),), adapter="keepstep.frameworks.plain:PlainAdapter"),
+    "plain": FrameworkSpec(
+        strategies=(StrategySpec(None),), adapter="keepstep.frameworks.plain:PlainAdapter"
+    ),
 }
 _TRAINER = replace(BASES["pytorch"], base="pytorch")
 FRAMEWORKS = BASES | {
@@ -249,7 +314,13 @@ FRAMEWORKS = BASES | {
         packages=("transformers", "accelerate"),
         libraries=("keepstep.transformers", "deepspeed"),
     ),
-    "lightning": replace(_TRAINER, title="Lightning", extra="lightning", packages=("lightning",), libraries=("keepstep.lightning",)),
+    "lightning": replace(
+        _TRAINER,
+        title="Lightning",
+        extra="lightning",
+        packages=("lightning",),
+        libraries=("keepstep.lightning",),
+    ),
 }
 # A node can keep a warm launcher for these.
 WARMABLE = tuple(name for name, row in BASES.items() if row.preload)
@@ -271,14 +342,22 @@ def sharing_caveat(framework: str, ranks: int, gpus: int) -> str:
     """Return a warning if the ranks of a node must share GPUs, else an empty string."""
     if not (0 < gpus < ranks and (advice := FRAMEWORKS[framework].shared_gpus)):
         return ""
-    return f"resources.processes_per_node = {ranks} is more than gpus_per_node = {gpus}, so ranks share a GPU. {advice}"
+    return (
+        f"resources.processes_per_node = {ranks} is more than gpus_per_node = {gpus}, "
+        f"so ranks share a GPU. {advice}"
+    )
 
 
 def load_adapter_class(name: str | None, strategy: str | None) -> type[FrameworkAdapter]:
-    """Return the adapter of ``name``, else of the framework that the script has imported. Raises ValueError for another name."""
+    """Return the adapter of ``name``, else of the framework that the script has imported.
+
+    Raises ValueError for another name.
+    """
     known = {framework: row for framework, row in FRAMEWORKS.items() if row.adapter is not None}
     if name in (None, "plain"):
-        name = next((framework for framework, row in known.items() if row.module in sys.modules), "plain")
+        name = next(
+            (framework for framework, row in known.items() if row.module in sys.modules), "plain"
+        )
     if name not in known:
         raise ValueError(f"framework: {name!r} is not known; use {format_choices(known)}")
     chosen = find_strategy(name, strategy)
@@ -289,7 +368,9 @@ def load_adapter_class(name: str | None, strategy: str | None) -> type[Framework
 
 def framework_of_strategy(strategy: str) -> str:
     """Return the framework that has this strategy. Raises ValueError if none does."""
-    owners = {each.name: name for name, row in BASES.items() for each in row.strategies if each.name}
+    owners = {
+        each.name: name for name, row in BASES.items() for each in row.strategies if each.name
+    }
     if strategy not in owners:
         raise ValueError(f"strategy: {strategy!r} is not known; use {format_choices(owners)}")
     return owners[strategy]

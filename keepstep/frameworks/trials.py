@@ -1,4 +1,6 @@
-"""Prepares a rank for a trial: seeds the libraries that its script has imported, and can turn their mixed precision off."""
+"""Prepares a rank for a trial: seeds the libraries that its script has imported, and can turn their
+mixed precision off.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +14,14 @@ from keepstep.patches.tensorflow import DROPOUT_MASKS, FULL_PRECISION
 from keepstep.protocol.rank_config import TrialConfig
 
 UNCHANGED = (
-    "KeepStep found no autocast or Keras policy to turn off in the first step, so both runs use the same precision. "
+    "KeepStep found no autocast or Keras policy to turn off in the first step, "
+    "so both runs use the same precision. "
     "If your script picks data types itself, pick float32 when `run.force_fp32` is true"
 )
 STILL_HALF = (
     "In the fp32 run, {name} still uses {dtype}, so the comparison would prove nothing. "
-    "Call `run = keepstep.start()` before you build it, and pick float32 when `run.force_fp32` is true"
+    "Call `run = keepstep.start()` before you build it, "
+    "and pick float32 when `run.force_fp32` is true"
 )
 switches: set[str] = set()  # what has had a chance to turn off mixed precision in this process
 
@@ -54,7 +58,10 @@ def _force_keras_fp32(keras: Any) -> None:
 
 
 def _dropout_in_fp32(tf: Any) -> None:
-    """Give both runs the same dropout masks. TensorFlow's random numbers depend on their data type."""
+    """Give both runs the same dropout masks.
+
+    TensorFlow's random numbers depend on their data type.
+    """
 
     def same_masks(dropout: Any, x: Any, rate: Any, *args: Any, **options: Any) -> Any:
         if getattr(x, "dtype", None) not in (tf.float16, tf.bfloat16):
@@ -64,7 +71,9 @@ def _dropout_in_fp32(tf: Any) -> None:
 
     for nn in {tf.nn, tf.compat.v2.nn}:  # tf_keras uses the second
         DROPOUT_MASKS.wrap(nn, dropout=same_masks)
-        DROPOUT_MASKS.wrap(nn.experimental, stateless_dropout=same_masks, general_dropout=same_masks)
+        DROPOUT_MASKS.wrap(
+            nn.experimental, stateless_dropout=same_masks, general_dropout=same_masks
+        )
 
 
 # Both tables are by module name.
@@ -75,7 +84,11 @@ SEED: dict[str, Callable[[Any, int], object]] = {
     "keras": lambda keras, seed: keras.utils.set_random_seed(seed),
     "tf_keras": lambda keras, seed: keras.utils.set_random_seed(seed),
 }
-FORCE_FP32: dict[str, Callable[[Any], None]] = {"torch": _force_torch_fp32, "keras": _force_keras_fp32, "tf_keras": _force_keras_fp32}
+FORCE_FP32: dict[str, Callable[[Any], None]] = {
+    "torch": _force_torch_fp32,
+    "keras": _force_keras_fp32,
+    "tf_keras": _force_keras_fp32,
+}
 
 
 def seed_libraries(seed: int) -> None:

@@ -38,23 +38,32 @@ _CALLBACKS = {
     "accelerate": "keepstep.integrations.transformers.callback",
 }
 UNTESTED = (
-    "This job uses {module} {version}, but KeepStep is tested only with {oldest} to {newest}. A restart may fail or differ from an "
-    "undisturbed run. Install one of those versions, or check your script with `keepstep study resume`"
+    "This job uses {module} {version}, but KeepStep is tested only with {oldest} to "
+    "{newest}. A restart may fail or differ from an undisturbed run. "
+    "Install one of those versions, or check your script with `keepstep study resume`"
 )
 
 
 def find_untested_libraries() -> Iterator[str]:
-    """Yield a warning for each library that the script has imported in another version. It imports none itself."""
+    """Yield a warning for each library that the script has imported in another version.
+
+    It imports none itself.
+    """
     for module in (*SUPPORTED, *_ALIASES):
         library = _ALIASES.get(module, module)
         if _CALLBACKS.get(library, module) not in sys.modules:
             continue
         # Others import it unasked.
-        if library == "deepspeed" and not getattr(sys.modules.get("deepspeed.comm"), "is_initialized", bool)():
+        if (
+            library == "deepspeed"
+            and not getattr(sys.modules.get("deepspeed.comm"), "is_initialized", bool)()
+        ):
             continue
         oldest, newest = SUPPORTED[library]
         version = getattr(sys.modules.get(module), "__version__", None)
-        if version is not None and not _parse_minor(oldest) <= _parse_minor(str(version)) <= _parse_minor(newest):
+        if version is not None and not _parse_minor(oldest) <= _parse_minor(
+            str(version)
+        ) <= _parse_minor(newest):
             yield UNTESTED.format(module=module, version=version, oldest=oldest, newest=newest)
 
 

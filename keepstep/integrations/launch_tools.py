@@ -1,9 +1,12 @@
-"""Hooks for a torchrun, `accelerate launch` or `deepspeed` that the job's command starts, for example in a shell script.
+"""Hooks for a torchrun, `accelerate launch` or `deepspeed` that the job's command starts, for
+example in a shell script.
 
-Each rank runs the command, and so its own copy of the tool. What that copy does depends on the processes that it asks for:
+Each rank runs the command, and so its own copy of the tool. What that copy does depends on the
+processes that it asks for:
 
 - As many as the job has ranks: it runs only the process of its own rank.
-- Another number, and it is the only rank of its node: it starts them all, as it does without KeepStep. They get no snapshots.
+- Another number, and it is the only rank of its node: it starts them all, as it does without
+  KeepStep. They get no snapshots.
 - Otherwise it fails, because several copies of one training would overwrite each other's files.
 """
 
@@ -26,7 +29,10 @@ from keepstep.protocol.rank_config import LAUNCH_VARIABLE, TORCHRUN_VARIABLE, re
 from keepstep.rank.claim import refuse_launcher
 
 _USES_OUR_STORE = "TORCHELASTIC_USE_AGENT_STORE"
-_NO_LOG_FILES = "keepstep: KeepStep takes the place of torchrun, so --redirects, --tee and --log-dir have no effect. Use `keepstep logs`"
+_NO_LOG_FILES = (
+    "keepstep: KeepStep takes the place of torchrun, so --redirects, "
+    "--tee and --log-dir have no effect. Use `keepstep logs`"
+)
 _SAME_FAILURE_S = 5  # torchrun itself sends SIGKILL 30 s after the first failure
 
 
@@ -56,13 +62,19 @@ def hook_rendezvous(rendezvous: Any) -> None:
 
 
 def _job_variables() -> dict[str, str]:
-    """Return torchrun's variables for this rank. The script may have changed those in the environment."""
+    """Return torchrun's variables for this rank.
+
+    The script may have changed those in the environment.
+    """
     variables: dict[str, str] = json.loads(os.environ[TORCHRUN_VARIABLE])
     return variables
 
 
 def _launch_variables() -> dict[str, str]:
-    """Return the environment of a launched process. A single rank may run several tools at once, so each needs a port of its own."""
+    """Return the environment of a launched process.
+
+    A single rank may run several tools at once, so each needs a port of its own.
+    """
     job = _job_variables()
     if job["WORLD_SIZE"] == "1" and _USES_OUR_STORE not in job:
         job["MASTER_PORT"] = _find_free_port()
@@ -75,7 +87,10 @@ def _find_free_port() -> str:
 
 
 def _check_size(launch: LaunchCommand) -> None:
-    """Raise BadCommand unless the tool asks for the job's ranks. After the job has shrunk, its full size counts too."""
+    """Raise BadCommand unless the tool asks for the job's ranks.
+
+    After the job has shrunk, its full size counts too.
+    """
     config = read_environment()
     given = read_gpu_assignment()
     per_node = config.place.local_world_size
@@ -87,7 +102,10 @@ def _check_size(launch: LaunchCommand) -> None:
 
 
 def _match_ranks(parse: Callable[[], LaunchCommand | None]) -> LaunchCommand | None:
-    """Return the launch if it asks for the job's ranks, or None if the tool may run as it is. Raises NestedLauncher."""
+    """Return the launch if it asks for the job's ranks, or None if the tool may run as it is.
+
+    Raises NestedLauncher.
+    """
     try:
         launch = parse()
         assert launch is not None
@@ -102,12 +120,29 @@ def _match_ranks(parse: Callable[[], LaunchCommand | None]) -> LaunchCommand | N
 def _require_single_rank(problem: BadCommand) -> None:
     config = read_environment()
     if config.place.local_world_size > 1:
-        refuse_launcher(config, f"{problem}. Or set resources.processes_per_node to 1: then the tool runs as it is, without snapshots")
+        refuse_launcher(
+            config,
+            f"{problem}. Or set resources.processes_per_node to 1: then the tool runs as it is, "
+            "without snapshots",
+        )
 
 
-def _launch_agent(api: Any, original: Callable[..., Any], config: Any, entrypoint: Any, args: list[Any], **options: Any) -> Any:
-    nodes = config.max_nodes if config.min_nodes == config.max_nodes else f"{config.min_nodes}:{config.max_nodes}"
-    asked = LaunchCommand("torchrun", [], {"nnodes": str(nodes), "nproc_per_node": str(config.nproc_per_node)}, [])
+def _launch_agent(
+    api: Any,
+    original: Callable[..., Any],
+    config: Any,
+    entrypoint: Any,
+    args: list[Any],
+    **options: Any,
+) -> Any:
+    nodes = (
+        config.max_nodes
+        if config.min_nodes == config.max_nodes
+        else f"{config.min_nodes}:{config.max_nodes}"
+    )
+    asked = LaunchCommand(
+        "torchrun", [], {"nnodes": str(nodes), "nproc_per_node": str(config.nproc_per_node)}, []
+    )
     if _match_ranks(lambda: asked) is None:
         return _launch_all(api, config, partial(original, config, entrypoint, args, **options))
     rank = read_environment().place.rank
@@ -134,15 +169,23 @@ def _launch_all(api: Any, config: Any, launch: Callable[[], Any]) -> Any:
     except api.ChildFailedError as error:
         failures = error.failures.values()
         latest = min(failure.timestamp for failure in failures) + _SAME_FAILURE_S
-        if any(failure.exitcode == -signal.SIGKILL and failure.timestamp <= latest for failure in failures):
+        if any(
+            failure.exitcode == -signal.SIGKILL and failure.timestamp <= latest
+            for failure in failures
+        ):
             kill_rank()
         raise
 
 
 def _launch_one_process(launch: Any, original: Callable[[Any], None], args: Any) -> None:
-    """Run what accelerate starts without GPUs, or with a single one. Its variables would make each rank train alone."""
+    """Run what accelerate starts without GPUs, or with a single one.
+
+    Its variables would make each rank train alone.
+    """
     if getattr(args, "mpirun_hostfile", None):
-        _require_single_rank(BadCommand("accelerate launch would start mpirun in each rank; remove mpirun_hostfile"))
+        _require_single_rank(
+            BadCommand("accelerate launch would start mpirun in each rank; remove mpirun_hostfile")
+        )
         original(args)
         return
     command, env = launch.prepare_simple_launcher_cmd_env(args)
@@ -154,20 +197,36 @@ def _launch_one_process(launch: Any, original: Callable[[Any], None], args: Any)
 
 
 def _launch_deepspeed(original: Callable[[Any], None], args: list[str] | None = None) -> None:
-    launch = _match_ranks(partial(parse_launch, "pytorch", ["deepspeed", *(sys.argv[1:] if args is None else args)]))
+    launch = _match_ranks(
+        partial(parse_launch, "pytorch", ["deepspeed", *(sys.argv[1:] if args is None else args)])
+    )
     if launch is None:
         original(args)
         return
     program, *arguments = launch.command("${local_rank}")
-    run_rank_process([program if "no_python" in launch.options else sys.executable, *arguments], _launch_variables())
+    run_rank_process(
+        [program if "no_python" in launch.options else sys.executable, *arguments],
+        _launch_variables(),
+    )
 
 
-def _create_store(job: dict[str, str], original: Callable[..., Any], hostname: str, port: int, *args: Any, **options: Any) -> Any:
+def _create_store(
+    job: dict[str, str],
+    original: Callable[..., Any],
+    hostname: str,
+    port: int,
+    *args: Any,
+    **options: Any,
+) -> Any:
     """Connect to the store at a port, or open it."""
     from torch.distributed import PrefixStore
 
     is_ours = str(port) == job["MASTER_PORT"]
-    if not is_ours and os.environ.get("TORCHELASTIC_RUN_ID") == job["TORCHELASTIC_RUN_ID"] and _USES_OUR_STORE in os.environ:
+    if (
+        not is_ours
+        and os.environ.get("TORCHELASTIC_RUN_ID") == job["TORCHELASTIC_RUN_ID"]
+        and _USES_OUR_STORE in os.environ
+    ):
         before = os.environ.pop(_USES_OUR_STORE)
         # The script has chosen the port, as it does for mp.spawn, so no store listens there yet.
         try:

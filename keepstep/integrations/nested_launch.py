@@ -1,7 +1,7 @@
 """Runs a rank's process in place of a launch tool that the job's command has started.
 
-Each rank runs the whole command. As under the real tool, a node's processes start after the lines before it, all get the same
-arguments, and the lines after it wait for all of them.
+Each rank runs the whole command. As under the real tool, a node's processes start after the lines
+before it, all get the same arguments, and the lines after it wait for all of them.
 """
 
 from __future__ import annotations
@@ -27,15 +27,18 @@ from keepstep.system.process_tree import read_process_state
 
 POLL_S = 0.02
 _OTHER_ARGUMENTS = (
-    "The ranks of a node gave their launch tools different commands, but all run that of the first rank. "
-    "If each should do other work, start it with python instead, or set resources.processes_per_node to 1"
+    "The ranks of a node gave their launch tools different commands, "
+    "but all run that of the first rank. "
+    "If each should do other work, start it with python instead, "
+    "or set resources.processes_per_node to 1"
 )
 _SECOND_TOOL = (
     "the command runs two launch tools at the same time, but each one needs all ranks of the job. "
     "Run them one after the other, or as separate jobs"
 )
 _EACH_RANK = (
-    "keepstep: Each rank runs the job's whole command, and its launch tool starts only that rank's process. "
+    "keepstep: Each rank runs the job's whole command, "
+    "and its launch tool starts only that rank's process. "
     'To run another line once per node, write: if [ "$LOCAL_RANK" = 0 ]; then ...; fi'
 )
 
@@ -51,7 +54,10 @@ class _BarrierArrival:
 
 @contextlib.contextmanager
 def exclusive_launch() -> Iterator[None]:
-    """Raise NestedLauncher if another tool runs beside this one. Ranks match their launches by order, and those two would have none."""
+    """Raise NestedLauncher if another tool runs beside this one.
+
+    Ranks match their launches by order, and those two would have none.
+    """
     import fcntl  # Windows lacks it, and only jobs get here
 
     config = read_environment()
@@ -60,7 +66,9 @@ def exclusive_launch() -> Iterator[None]:
         return
     # A launched process may run a tool itself.
     outer_launch = os.environ.get(LAUNCH_VARIABLE, "none")
-    with open(_files(config).launch_lock(config.place.rank, config.place.generation, outer_launch), "a") as lock:
+    with open(
+        _files(config).launch_lock(config.place.rank, config.place.generation, outer_launch), "a"
+    ) as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -73,7 +81,10 @@ def exclusive_launch() -> Iterator[None]:
 
 @exclusive_launch()
 def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
-    """Run the command, with torchrun's macro ``${local_rank}`` filled in. Raises SystemExit if it fails, and NestedLauncher."""
+    """Run the command, with torchrun's macro ``${local_rank}`` filled in.
+
+    Raises SystemExit if it fails, and NestedLauncher.
+    """
     config = read_environment()
     if config.place.rank == 0 and config.place.local_world_size > 1:
         print(_EACH_RANK, file=sys.stderr, flush=True)
@@ -83,7 +94,13 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
     command = _wait_for_node(config, asked)
     if stable_words(command) != stable_words(asked):
         print(f"keepstep: {_OTHER_ARGUMENTS}", file=sys.stderr, flush=True)
-        leave_note(_files(config).shm, config.place.rank, EventReason.VARIABLE_IGNORED, _OTHER_ARGUMENTS, _OTHER_ARGUMENTS)
+        leave_note(
+            _files(config).shm,
+            config.place.rank,
+            EventReason.VARIABLE_IGNORED,
+            _OTHER_ARGUMENTS,
+            _OTHER_ARGUMENTS,
+        )
     own_command = [word.replace("${local_rank}", str(config.place.local_rank)) for word in command]
     code = subprocess.call(own_command, env={**env, LAUNCH_VARIABLE: str(earlier_barriers)})
     if code == -signal.SIGKILL:
@@ -97,7 +114,10 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
 
 
 def kill_rank() -> None:
-    """Pass on the kill of a training process. The programs around it would report a user error, or go on as if it had finished."""
+    """Pass on the kill of a training process.
+
+    The programs around it would report a user error, or go on as if it had finished.
+    """
     config = read_environment()
     pid = _find_pid(config, config.place.rank)
     if pid:
@@ -106,7 +126,10 @@ def kill_rank() -> None:
 
 
 def _wait_for_node(config: RankConfig, command: list[str]) -> list[str]:
-    """Wait until all ranks of this node have made the same call. Return the command of the first one."""
+    """Wait until all ranks of this node have made the same call.
+
+    Return the command of the first one.
+    """
     if config.place.world_size == 1:  # it may run several tools at once
         return command
     barriers = _arrive(config, command)
@@ -115,14 +138,20 @@ def _wait_for_node(config: RankConfig, command: list[str]) -> list[str]:
         while not _has_ended(config, rank) and _read_arrival(config, rank).barriers < barriers:
             time.sleep(POLL_S)
         if _read_arrival(config, rank).barriers < barriers:
-            refuse_launcher(config, f"rank {rank} has ended, but this rank's launch tool waits for it. Run the tool in every rank")
+            refuse_launcher(
+                config,
+                f"rank {rank} has ended, but this rank's launch tool waits for it. "
+                "Run the tool in every rank",
+            )
     return _read_arrival(config, first).command
 
 
 def _arrive(config: RankConfig, command: list[str]) -> int:
     """Show the other ranks that this one has reached the next barrier. Return its number."""
     rank = config.place.rank
-    arrival = _BarrierArrival(config.place.generation, _read_arrival(config, rank).barriers + 1, command)
+    arrival = _BarrierArrival(
+        config.place.generation, _read_arrival(config, rank).barriers + 1, command
+    )
     write_atomically(_files(config).launch(rank), json.dumps(asdict(arrival)).encode())
     return arrival.barriers
 
@@ -141,8 +170,14 @@ def _has_ended(config: RankConfig, rank: int) -> bool:
 
 
 def _find_pid(config: RankConfig, rank: int) -> int | None:
-    """Return the first process of a rank on this node. None if it has not started in this generation."""
-    with contextlib.suppress(OSError, ValueError), contextlib.closing(StatusPage.open(_files(config).status_page(rank))) as page:
+    """Return the first process of a rank on this node.
+
+    None if it has not started in this generation.
+    """
+    with (
+        contextlib.suppress(OSError, ValueError),
+        contextlib.closing(StatusPage.open(_files(config).status_page(rank))) as page,
+    ):
         status = page.read()
         if status.generation == config.place.generation:
             return status.pid

@@ -2,11 +2,13 @@
 
     caller -> ``run_on_host`` -> engine ... ``run_in_container`` -> command
 
-The two halves share a Unix socket. Command, variables and open files cross it, so none of them shows in the engine's command line or
-records. When ``run_on_host`` dies, the socket closes, and ``run_in_container`` ends all processes of the container. The engine and
-``run_in_container`` lack the job's mark, so no sweep kills them before they have removed the container.
+The two halves share a Unix socket. Command, variables and open files cross it, so none of them
+shows in the engine's command line or records. When ``run_on_host`` dies, the socket closes, and
+``run_in_container`` ends all processes of the container. The engine and ``run_in_container`` lack
+the job's mark, so no sweep kills them before they have removed the container.
 
-The container of a warm launcher stays after its command has returned. It ends with that launcher and the last of its forks.
+The container of a warm launcher stays after its command has returned. It ends with that launcher
+and the last of its forks.
 """
 
 from __future__ import annotations
@@ -26,7 +28,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.system.process_tree import adopt_orphans, end_orphans, list_children, list_descendants, send_signal
+from keepstep.system.process_tree import (
+    adopt_orphans,
+    end_orphans,
+    list_children,
+    list_descendants,
+    send_signal,
+)
 
 NOT_STARTED = "the container did not start"
 POLL_S = 0.05
@@ -36,14 +44,21 @@ KEEP_WHILE = "KEEPSTEP_KEEP_WHILE"
 # Of that daemon: what image and engine have set, as JSON.
 CONTAINER_VARIABLES = "KEEPSTEP_CONTAINER_VARIABLES"
 MOST_FILES = 253  # Linux's limit for one message
-_CALL = f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); from keepstep.launcher.container import {{0}}; {{0}}()"
+_CALL = (
+    f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); "
+    "from keepstep.launcher.container import {0}; {0}()"
+)
 
 
 @dataclass(frozen=True)
 class ContainerCommand:
-    """``command``: starts the image's Python with the arguments that follow. ``env``: for the engine.
+    """``command``: starts the image's Python with the arguments that follow.
 
-    ``hidden``: the command does not get these variables while they have these values. ``mounts``: the node's paths that it sees."""
+    ``env``: for the engine.
+
+    ``hidden``: the command does not get these variables while they have these values. ``mounts``:
+    the node's paths that it sees.
+    """
 
     command: list[str]
     env: dict[str, str]
@@ -54,7 +69,10 @@ class ContainerCommand:
         return {name: value for name, value in env.items() if self.hidden.get(name) != value}
 
     def prefix(self, file: Path) -> tuple[str, ...]:
-        """Return a command that runs the rest of the line in a new container. It needs ``file``, in a private folder that both see."""
+        """Return a command that runs the rest of the line in a new container.
+
+        It needs ``file``, in a private folder that both see.
+        """
         file.touch(mode=0o600)
         file.write_text(json.dumps(vars(self)))
         return (sys.executable, *_arguments("run_on_host"), str(file))
@@ -69,7 +87,13 @@ def run_on_host() -> NoReturn:
     container = ContainerCommand(**json.loads(Path(file).read_text()))
     files = _inherited_files()
     env = container.drop_hidden(os.environ)
-    request = {"command": command, "env": env, "cwd": os.getcwd(), "umask": os.umask(0o077), "files": files}
+    request = {
+        "command": command,
+        "env": env,
+        "cwd": os.getcwd(),
+        "umask": os.umask(0o077),
+        "files": files,
+    }
     connection = _start(container, Path(file).with_name(f"container-{os.getpid()}.socket"))
     socket.send_fds(connection, [b"."], files)
     connection.sendall(json.dumps(request).encode() + b"\n")
@@ -84,11 +108,18 @@ def run_on_host() -> NoReturn:
 
 
 def _inherited_files() -> list[int]:
-    return [number for number in map(int, os.listdir("/proc/self/fd")) if os.path.lexists(f"/proc/self/fd/{number}")]
+    return [
+        number
+        for number in map(int, os.listdir("/proc/self/fd"))
+        if os.path.lexists(f"/proc/self/fd/{number}")
+    ]
 
 
 def _start(container: ContainerCommand, address: Path) -> socket.socket:
-    """Start the engine, and return the connection to ``run_in_container``. Exits if the engine ends first."""
+    """Start the engine, and return the connection to ``run_in_container``.
+
+    Exits if the engine ends first.
+    """
     os.chdir(address.parent)  # the whole path may be too long for a socket
     with socket.socket(socket.AF_UNIX) as listener, tempfile.TemporaryFile(dir=".") as output:
         address.unlink(missing_ok=True)
@@ -96,13 +127,22 @@ def _start(container: ContainerCommand, address: Path) -> socket.socket:
         listener.listen()
         command = [*container.command, *_arguments("run_in_container"), str(address)]
         engine = subprocess.Popen(
-            command, cwd="/", env=container.env, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, umask=0o022
+            command,
+            cwd="/",
+            env=container.env,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+            umask=0o022,
         )
         try:
             while not select.select([listener], [], [], POLL_S)[0]:
                 if engine.poll() is not None:
                     output.seek(0)
-                    sys.exit(f"{NOT_STARTED}: {output.read().decode(errors='replace').strip() or f'exit code {engine.returncode}'}")
+                    printed = output.read().decode(errors="replace").strip()
+                    cause = printed or f"exit code {engine.returncode}"
+                    sys.exit(f"{NOT_STARTED}: {cause}")
             return listener.accept()[0]
         finally:
             address.unlink()
@@ -126,9 +166,14 @@ def run_in_container() -> NoReturn:
     child = os.fork()
     if child == 0:
         os.umask(request["umask"])
-        _execute(request["command"], env, request["cwd"], dict(zip(files, request["files"], strict=True)))
+        _execute(
+            request["command"], env, request["cwd"], dict(zip(files, request["files"], strict=True))
+        )
     code = None
-    while code is None and connection.fileno() not in select.select([connection.fileno(), wake], [], [])[0]:
+    while (
+        code is None
+        and connection.fileno() not in select.select([connection.fileno(), wake], [], [])[0]
+    ):
         os.read(wake, 4096)
         code = _reap(child)
     daemons = list_children() if keep_while and code == 0 else []
@@ -141,7 +186,10 @@ def run_in_container() -> NoReturn:
 
 
 def _wait_for_daemons(daemons: list[int], keep_while: str, wake: int) -> None:
-    """Return when no process is left. End orphans, but never what still serves a job: its agent or a sweep does that."""
+    """Return when no process is left.
+
+    End orphans, but never what still serves a job: its agent or a sweep does that.
+    """
     while living := list_children():
         daemons = [pid for pid in daemons if pid in living and os.path.exists(keep_while)]
         for orphan in set(living) - set(daemons):
@@ -162,8 +210,16 @@ def _has_job_mark(pid: int) -> bool:
 
 
 def add_container_variables(given: dict[str, str]) -> dict[str, str]:
-    """In a warm launcher, return the variables that a command would get in a new container like ours. Without one, return ``given``."""
-    return _merge_variables(json.loads(os.environ[CONTAINER_VARIABLES]), given) if CONTAINER_VARIABLES in os.environ else given
+    """In a warm launcher, return the variables that a command would get in a new container like
+    ours.
+
+    Without one, return ``given``.
+    """
+    return (
+        _merge_variables(json.loads(os.environ[CONTAINER_VARIABLES]), given)
+        if CONTAINER_VARIABLES in os.environ
+        else given
+    )
 
 
 def _merge_variables(of_container: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
@@ -186,7 +242,10 @@ def _execute(command: list[str], env: dict[str, str], cwd: str, files: dict[int,
     try:
         os.setsid()
         above = max(*files, *files.values()) + 1
-        copies = {fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, above): number for file, number in files.items()}
+        copies = {
+            fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, above): number
+            for file, number in files.items()
+        }
         for file in files:
             os.close(file)
         for copy, number in copies.items():
@@ -196,6 +255,8 @@ def _execute(command: list[str], env: dict[str, str], cwd: str, files: dict[int,
         os.chdir(cwd)
         os.execvpe(command[0], command, env)
     except OSError as error:
-        print(f"cannot execute {command[0]!r} in the container: {error}", file=sys.stderr, flush=True)
+        print(
+            f"cannot execute {command[0]!r} in the container: {error}", file=sys.stderr, flush=True
+        )
     finally:
         os._exit(127)

@@ -1,7 +1,9 @@
-"""Drills: inject real faults into ranks. Each rank installs the signal handlers at its start; the agent then triggers the fault.
+"""Drills: inject real faults into ranks.
 
-A drill never simulates a fault. It sends a signal, stops a process, blocks its main thread, or has the kernel kill it for lack of memory.
-If the real fault is impossible on this machine, the answer says what happened instead.
+Each rank installs the signal handlers at its start; the agent then triggers the fault. A drill
+never simulates a fault. It sends a signal, stops a process, blocks its main thread, or has the
+kernel kill it for lack of memory. If the real fault is impossible on this machine, the answer says
+what happened instead.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ ALLOCATED_BYTES = 4 * DRILL_CGROUP_BYTES
 
 
 def install_drill_handlers() -> None:
-    """Run this in a rank before the user's code. Unlike the Python handlers, those from libc work even while Python is stuck."""
+    """Run this in a rank before the user's code.
+
+    Unlike the Python handlers, those from libc work even while Python is stuck.
+    """
     libc = ctypes.CDLL(None)
     libc.signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
     libc.signal(EXIT_SIGNAL, ctypes.cast(libc._exit, ctypes.c_void_p))
@@ -37,19 +42,31 @@ def install_drill_handlers() -> None:
     signal.signal(MEMORY_ERROR_SIGNAL, _raise_memory_error)
 
 
-def inject_fault(fault: str, pid: int, python: bool, hang_is_detected: bool) -> tuple[str, Path | None]:
-    """Inject a fault. Returns a sentence about what was done, and the cgroup that was created for it, if any.
+def inject_fault(
+    fault: str, pid: int, python: bool, hang_is_detected: bool
+) -> tuple[str, Path | None]:
+    """Inject a fault.
 
-    ``python``: the rank was forked from our interpreter. ``hang_is_detected``: KeepStep would notice its hang. Raises ValueError if the
-    drill cannot work."""
+    Returns a sentence about what was done, and the cgroup that was created for it, if any.
+
+    ``python``: the rank was forked from our interpreter. ``hang_is_detected``: KeepStep would
+    notice its hang. Raises ValueError if the drill cannot work.
+    """
     if fault in ("exit", "hang", "oom") and read_process_state(pid) == "T":
         raise ValueError(
-            f"process {pid} is stopped (SIGSTOP) and cannot react; run `keepstep drill JOB kill`, or wait until the rank restarts"
+            f"process {pid} is stopped (SIGSTOP) and cannot react; "
+            "run `keepstep drill JOB kill`, or wait until the rank restarts"
         )
     if fault in ("hang", "stop") and not hang_is_detected:
-        raise ValueError("KeepStep cannot detect a hang: the script reports no steps; set timeouts.silence_s or call keepstep.start()")
+        raise ValueError(
+            "KeepStep cannot detect a hang: the script reports no steps; "
+            "set timeouts.silence_s or call keepstep.start()"
+        )
     if fault in ("hang", "oom") and not python:
-        raise ValueError(f"the drill {fault} needs a command of the form [python, script.py, ...] or [python, -m, module, ...]")
+        raise ValueError(
+            f"the drill {fault} needs a command of the form [python, script.py, ...] or [python, "
+            "-m, module, ...]"
+        )
     if fault == "oom":
         return _drill_oom(pid)
     os.kill(pid, SIGNALS[fault])
@@ -61,13 +78,28 @@ def _drill_oom(pid: int) -> tuple[str, Path | None]:
         folder = _move_to_small_cgroup(pid)
     except OSError as error:
         os.kill(pid, MEMORY_ERROR_SIGNAL)
-        return f"cannot create a cgroup for process {pid} here ({error.strerror}); it raises MemoryError instead", None
+        return (
+            (
+                f"cannot create a cgroup for process {pid} here ({error.strerror}); "
+                "it raises MemoryError instead"
+            ),
+            None,
+        )
     os.kill(pid, EXHAUST_MEMORY_SIGNAL)
-    return f"process {pid} allocates memory in a cgroup of {DRILL_CGROUP_BYTES >> 20} MiB, {folder}, until the kernel kills it", folder
+    return (
+        (
+            f"process {pid} allocates memory in a cgroup of {DRILL_CGROUP_BYTES >> 20} MiB, "
+            f"{folder}, until the kernel kills it"
+        ),
+        folder,
+    )
 
 
 def _move_to_small_cgroup(pid: int) -> Path:
-    """Move the process to a new cgroup below its own. Raises OSError if this machine does not permit that."""
+    """Move the process to a new cgroup below its own.
+
+    Raises OSError if this machine does not permit that.
+    """
     own = memory_folder(pid)
     if own is None:
         raise FileNotFoundError(2, "no memory cgroup is visible")
@@ -95,7 +127,9 @@ def _exhaust_memory(number: int, frame: FrameType | None) -> None:
     held = []
     for _ in range(ALLOCATED_BYTES >> 20):
         held.append(bytearray(b"x" * (1 << 20)))
-    raise MemoryError(f"drill oom: allocated {ALLOCATED_BYTES >> 20} MiB, but the kernel did not kill the process")
+    raise MemoryError(
+        f"drill oom: allocated {ALLOCATED_BYTES >> 20} MiB, but the kernel did not kill the process"
+    )
 
 
 def _raise_memory_error(number: int, frame: FrameType | None) -> None:

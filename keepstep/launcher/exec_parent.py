@@ -1,7 +1,8 @@
-"""The parent of a command of `keepstep exec`, in the job's runtime: ``python start.py exec <socket fd>``.
+"""The parent of a command of `keepstep exec`, in the job's runtime:
+``python start.py exec <socket fd>``.
 
-Invariant: when the command exits or the agent's socket closes, every process below this one ends, including daemons. Only then does the
-agent get the exit code.
+Invariant: when the command exits or the agent's socket closes, every process below this one ends,
+including daemons. Only then does the agent get the exit code.
 """
 
 from __future__ import annotations
@@ -18,7 +19,14 @@ import threading
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode_message, encode_message
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    ExecExited,
+    Interrupt,
+    StartExec,
+    decode_message,
+    encode_message,
+)
 from keepstep.system.process_tree import adopt_orphans, end_orphans
 
 
@@ -71,9 +79,15 @@ def _exec_command(order: StartExec, streams: list[int]) -> NoReturn:
             # If memory runs out, the kernel kills this process before a rank.
             Path("/proc/self/oom_score_adj").write_text("1000")
         os.chdir(order.cwd)
-        os.execvpe(sys.executable if command[0] in ("python", "python3") else command[0], command, os.environ | order.env)
+        os.execvpe(
+            sys.executable if command[0] in ("python", "python3") else command[0],
+            command,
+            os.environ | order.env,
+        )
     except OSError as error:
-        os.write(2, f"keepstep: cannot run {command[0]!r} in {order.cwd}: {error.strerror}\n".encode())
+        os.write(
+            2, f"keepstep: cannot run {command[0]!r} in {order.cwd}: {error.strerror}\n".encode()
+        )
         os._exit(126 if isinstance(error, PermissionError) else 127)
     finally:
         os._exit(125)

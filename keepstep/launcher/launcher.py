@@ -1,9 +1,11 @@
 """The launcher: a warm interpreter that forks ranks. Start it with ``launcher_arguments``.
 
-- It has one thread and no Ray, CUDA, OpenMP or autograd threads, so forks are safe. If a device has started anyway, ranks start cold.
+- It has one thread and no Ray, CUDA, OpenMP or autograd threads, so forks are safe. If a device has
+  started anyway, ranks start cold.
 - It adopts all orphans of its ranks, so ``end_all`` can end every process that a rank ever started.
 - When its socket to the agent closes, it ends its children and itself. Nothing outlives the agent.
-- For each running rank it keeps a standby, which becomes a rank of the next generation. That saves a large part of a restart.
+- For each running rank it keeps a standby, which becomes a rank of the next generation. That saves
+  a large part of a restart.
 """
 
 from __future__ import annotations
@@ -29,7 +31,12 @@ from keepstep.command.translation import rank_command
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.preload.cold_start import cold_start_reason
 from keepstep.launcher.preload.launch_settings import apply_launch
-from keepstep.launcher.preload.libraries import UnsafeImportError, find_libraries, find_missed_secret, preload_libraries
+from keepstep.launcher.preload.libraries import (
+    UnsafeImportError,
+    find_libraries,
+    find_missed_secret,
+    preload_libraries,
+)
 from keepstep.launcher.preload.started_device import find_started_device
 
 # Imported here because it would cost each rank 15 ms.
@@ -60,7 +67,12 @@ from keepstep.protocol.messages import (
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.reporting.crashes import is_crash
 from keepstep.rank.reporting.errors import describe_crash, report_crash, write_error
-from keepstep.system.process_tree import adopt_orphans, list_children, read_process_state, send_signal
+from keepstep.system.process_tree import (
+    adopt_orphans,
+    list_children,
+    read_process_state,
+    send_signal,
+)
 
 START_SCRIPT = str(Path(__file__).with_name("start.py"))
 _PR_SET_PDEATHSIG = 1
@@ -97,7 +109,10 @@ class Launcher:
     terminations: dict[int, RankTermination] = field(default_factory=dict)
 
     def serve(self) -> ForkedChild | None:
-        """Handle orders until the socket closes, then return None. In a forked child, return its role."""
+        """Handle orders until the socket closes, then return None.
+
+        In a forked child, return its role.
+        """
         wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
@@ -114,7 +129,13 @@ class Launcher:
     def event_loop(self, selector: selectors.BaseSelector, wake_read: int) -> ForkedChild | None:
         while True:
             needs_standby = len(self.standbys) < len(self.ranks)
-            ready = selector.select(TERMINATION_POLL_S if self.terminations else STANDBY_DELAY_S if needs_standby else None)
+            ready = selector.select(
+                TERMINATION_POLL_S
+                if self.terminations
+                else STANDBY_DELAY_S
+                if needs_standby
+                else None
+            )
             if self.terminations:
                 self.terminate()
             elif not ready and (child := self.fork_standby()) is not None:
@@ -144,7 +165,9 @@ class Launcher:
                 return self.fork_store(order)
             case Terminate(spared):
                 self.terminations = {
-                    pid: RankTermination(pid) for pid, rank in self.ranks.items() if rank not in spared
+                    pid: RankTermination(pid)
+                    for pid, rank in self.ranks.items()
+                    if rank not in spared
                 } | self.terminations
                 self.terminate()
             case Kill(generation):
@@ -214,8 +237,11 @@ class Launcher:
         return None
 
     def reap(self) -> None:
-        """Reap all children that ended, including adopted orphans. Kill stopped ones that the agent waits for: standbys and stores.
-        A stopped rank is a hang, which the coordinator handles."""
+        """Reap all children that ended, including adopted orphans.
+
+        Kill stopped ones that the agent waits for: standbys and stores.
+        A stopped rank is a hang, which the coordinator handles.
+        """
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
@@ -239,7 +265,9 @@ class Launcher:
                 self.report(StoreEnded(generation))
 
     def end_rank(self, pid: int, code: int) -> None:
-        """Report the end of a rank and kill what is left in its session, such as data loader workers."""
+        """Report the end of a rank and kill what is left in its session, such as data loader
+        workers.
+        """
         self.terminations.pop(pid, None)
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)
@@ -255,7 +283,9 @@ class Launcher:
                 self.end_rank(pid, termination.exit_code())
 
     def root_of(self, pid: int) -> int:
-        """Return the pid of the rank that an orphan belongs to, by its session or else by its environment; 0 if unknown."""
+        """Return the pid of the rank that an orphan belongs to, by its session or else by its
+        environment; 0 if unknown.
+        """
         for root, termination in self.terminations.items():
             if pid in termination.signaled:  # it may have ended and no longer show an environment
                 return root
@@ -263,14 +293,25 @@ class Launcher:
             session = os.getsid(pid)
             if session in self.ranks:
                 return session
-            named = re.search(rb"(?:^|\0)KEEPSTEP_RANK=(\d+)", Path(f"/proc/{pid}/environ").read_bytes())
-            return next((root for root, rank in self.ranks.items() if named is None or rank == int(named[1])), 0)
+            named = re.search(
+                rb"(?:^|\0)KEEPSTEP_RANK=(\d+)", Path(f"/proc/{pid}/environ").read_bytes()
+            )
+            return next(
+                (
+                    root
+                    for root, rank in self.ranks.items()
+                    if named is None or rank == int(named[1])
+                ),
+                0,
+            )
         return 0
 
     def end_all(self, keep_stores_after: int | None) -> list[int]:
-        """Kill all descendants except standbys and stores of generations after ``keep_stores_after``; if that is None, those too.
+        """Kill all descendants except standbys and stores of generations after
+        ``keep_stores_after``; if that is None, those too.
 
-        Returns the pids that did not end."""
+        Returns the pids that did not end.
+        """
         deadline = time.monotonic() + _KILL_TIMEOUT_S
         for pid in list(self.ranks):
             # A new fork without its own session is killed by pid below.
@@ -279,7 +320,9 @@ class Launcher:
         while True:
             kept: set[int] = set()
             if keep_stores_after is not None:
-                kept = {p for p, g in self.stores.items() if g > keep_stores_after} | set(self.standbys)
+                kept = {p for p, g in self.stores.items() if g > keep_stores_after} | set(
+                    self.standbys
+                )
             remaining = [pid for pid in list_children() if pid not in kept]
             if not remaining or time.monotonic() > deadline:
                 if self.terminations:
@@ -296,12 +339,18 @@ class Launcher:
 
 
 def launcher_arguments(link: int, config: Path) -> list[str]:
-    """Return the arguments with which Python starts a launcher. ``link``: descriptor of its end of the socket to the agent."""
+    """Return the arguments with which Python starts a launcher.
+
+    ``link``: descriptor of its end of the socket to the agent.
+    """
     return [START_SCRIPT, str(link), str(config)]
 
 
 def die_with_parent(parent: int) -> None:
-    """Make the kernel kill this process when ``parent`` ends. Exit at once if it has already ended."""
+    """Make the kernel kill this process when ``parent`` ends.
+
+    Exit at once if it has already ended.
+    """
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)
@@ -319,27 +368,38 @@ def preload_framework(framework: str) -> str | None:
                 return None
             package = "it" if row.extra is None else f"keepstep[{row.extra}]"
             return (
-                f"cannot import {name} for framework {framework}: {error}; install {package} on this node, or add it to the job's `runtime`"
+                f"cannot import {name} for framework {framework}: {error}; "
+                f"install {package} on this node, or add it to the job's `runtime`"
             )
     return None
 
 
 def find_preload_problem(framework: str) -> str | None:
-    """Return why forks cannot use a device after ``preload_framework``, as part of a sentence; None if they can."""
+    """Return why forks cannot use a device after ``preload_framework``, as part of a sentence; None
+    if they can.
+    """
     started = find_started_device()
     if started is None:
         return None
-    return f"a plugin or site hook starts {started} while {framework} loads, which a fork cannot inherit"
+    return (
+        f"a plugin or site hook starts {started} while {framework} loads, "
+        "which a fork cannot inherit"
+    )
 
 
 def main() -> None:
     run_launcher(int(sys.argv[1]), Path(sys.argv[2]), len(sys.argv) > 3)
 
 
-def run_launcher(link_fd: int, config_file: Path, careful: bool = False, ready: Ready | None = None) -> None:
-    """Serve an agent, in a new interpreter or in a fork of a warm launcher. ``careful``: see ``preload_libraries``.
+def run_launcher(
+    link_fd: int, config_file: Path, careful: bool = False, ready: Ready | None = None
+) -> None:
+    """Serve an agent, in a new interpreter or in a fork of a warm launcher.
 
-    ``ready``: the result of the imports, if a warm launcher has done them all."""
+    ``careful``: see ``preload_libraries``.
+
+    ``ready``: the result of the imports, if a warm launcher has done them all.
+    """
     link = socket.socket(fileno=link_fd)
     link.set_inheritable(False)
     launcher = Launcher(link)
@@ -372,10 +432,19 @@ def run_launcher(link_fd: int, config_file: Path, careful: bool = False, ready: 
 
 def _leave_error(config: LauncherConfig, error: Exception, is_internal: bool) -> None:
     with contextlib.suppress(OSError):
-        write_error(NodeFiles(Path(config.shm)).launcher_error(), replace(describe_crash(error), is_internal=is_internal))
+        write_error(
+            NodeFiles(Path(config.shm)).launcher_error(),
+            replace(describe_crash(error), is_internal=is_internal),
+        )
 
 
-def _warm_up(launcher: Launcher, config: LauncherConfig, config_file: Path, careful: bool, ready: Ready | None) -> Ready:
+def _warm_up(
+    launcher: Launcher,
+    config: LauncherConfig,
+    config_file: Path,
+    careful: bool,
+    ready: Ready | None,
+) -> Ready:
     adopt_orphans()
     reset_signals()
     gc.disable()  # garbage collection would add a fifth to the import time
@@ -408,7 +477,9 @@ def parse_job_program(config: LauncherConfig) -> PythonProgram | None:
 
 
 def find_cold_reason(config: LauncherConfig) -> str | None:
-    """Return why the job's ranks cannot be forks of this process, as part of a sentence; None if they can."""
+    """Return why the job's ranks cannot be forks of this process, as part of a sentence; None if
+    they can.
+    """
     program = parse_job_program(config)
     cold = find_preload_problem(config.framework)
     if program is None or cold:
@@ -418,13 +489,19 @@ def find_cold_reason(config: LauncherConfig) -> str | None:
 
 def find_job_libraries(config: LauncherConfig, loaded: Collection[str]) -> list[str]:
     """Return ``find_libraries`` the job's program."""
-    implied = [*FRAMEWORKS[config.framework].libraries, *["deepspeed"] * ("ACCELERATE_USE_DEEPSPEED" in os.environ)]
+    implied = [
+        *FRAMEWORKS[config.framework].libraries,
+        *["deepspeed"] * ("ACCELERATE_USE_DEEPSPEED" in os.environ),
+    ]
     program = parse_job_program(config)
     return [] if program is None else find_libraries(program, loaded, os.environ, implied)
 
 
 def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
-    """Import the job's libraries, after ``preload_framework`` and ``apply_launch``. Raises UnsafeImport, unless ``careful``."""
+    """Import the job's libraries, after ``preload_framework`` and ``apply_launch``.
+
+    Raises UnsafeImport, unless ``careful``.
+    """
     program = parse_job_program(config)
     cold = find_cold_reason(config)
     if program is not None and program.kind == "module":
@@ -433,23 +510,37 @@ def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
         return Ready(None, cold)
     modules = len(sys.modules)
     try:
-        left = preload_libraries(program, find_job_libraries(config, sys.modules), config.secrets, careful)
+        left = preload_libraries(
+            program, find_job_libraries(config, sys.modules), config.secrets, careful
+        )
     except UnsafeImportError as error:
         if not careful:
             raise
         return Ready(None, str(error))  # it did better in its trial
-    cold = cold_start_reason(program, sys.modules, os.environ) if len(sys.modules) > modules else None
+    cold = (
+        cold_start_reason(program, sys.modules, os.environ) if len(sys.modules) > modules else None
+    )
     return Ready(None, cold, left_to_ranks=left)
 
 
 def _start_over(link: socket.socket, config_file: Path, environment: dict[str, str]) -> NoReturn:
-    """Become a careful launcher. That undoes an import and frees the device, whose memory the ranks need."""
+    """Become a careful launcher.
+
+    That undoes an import and frees the device, whose memory the ranks need.
+    """
     link.set_inheritable(True)
-    os.execve(sys.executable, [sys.executable, *launcher_arguments(link.fileno(), config_file), "careful"], environment)
+    os.execve(
+        sys.executable,
+        [sys.executable, *launcher_arguments(link.fileno(), config_file), "careful"],
+        environment,
+    )
 
 
 def _read_config(file: Path, launcher: Launcher) -> LauncherConfig:
-    """Return the config. If it has another version, report that and exit when the agent closes the socket."""
+    """Return the config.
+
+    If it has another version, report that and exit when the agent closes the socket.
+    """
     try:
         return decode_message(file.read_bytes(), LauncherConfig)
     except ProtocolVersionError as mismatch:

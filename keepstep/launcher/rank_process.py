@@ -1,7 +1,9 @@
-"""Turn a forked process into a rank: set up its session, log pipe, environment and status page, then run the user's command.
+"""Turn a forked process into a rank: set up its session, log pipe, environment and status page,
+then run the user's command.
 
-User code sees nothing of the launcher except imported modules. A program that would notice those runs in a new interpreter (see
-``cold_start``). An uncaught exception is written to ``error-<rank>.json`` before the process ends.
+User code sees nothing of the launcher except imported modules. A program that would notice those
+runs in a new interpreter (see ``cold_start``). An uncaught exception is written to
+``error-<rank>.json`` before the process ends.
 """
 
 from __future__ import annotations
@@ -44,7 +46,9 @@ _PR_SET_PTRACER = 0x59616D61
 
 
 def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> int:
-    """Run the command in ``config`` with the environment in ``order``. Returns its exit code, unless the command replaces this process.
+    """Run the command in ``config`` with the environment in ``order``.
+
+    Returns its exit code, unless the command replaces this process.
 
     ``cold``: the command needs a new interpreter.
     """
@@ -58,14 +62,25 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     files = NodeFiles(Path(config.shm))
     error_file = files.error(order.rank)
     try:
-        with contextlib.closing(StatusPage.create(files.status_page(order.rank), order.generation, os.getpid())) as status_page:
+        with contextlib.closing(
+            StatusPage.create(files.status_page(order.rank), order.generation, os.getpid())
+        ) as status_page:
             status_page.pause_request = int(order.env.get(STOP_VARIABLE, 0))
         os.chdir(config.cwd)
     except OSError as error:  # not the user's fault: no user code has run
         message = f"KeepStep cannot use the rank's folders: {error}"
         print(f"keepstep: {message}", file=sys.stderr, flush=True)
         with contextlib.suppress(OSError):
-            write_error(error_file, ErrorReport(type(error).__name__, message, message, "before the first line", raised_by_keepstep=True))
+            write_error(
+                error_file,
+                ErrorReport(
+                    type(error).__name__,
+                    message,
+                    message,
+                    "before the first line",
+                    raised_by_keepstep=True,
+                ),
+            )
         return CANNOT_START
     _allow_tracing()
     _raise_oom_score()
@@ -79,7 +94,15 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     sitecustomize.export_hooks()
     if program is None:
         return _execute(command, error_file)
-    facts = json.dumps({"shm": config.shm, "rank": order.rank, "cwd": os.getcwd(), "secret": order.secret, "doubtful": order.doubtful})
+    facts = json.dumps(
+        {
+            "shm": config.shm,
+            "rank": order.rank,
+            "cwd": os.getcwd(),
+            "secret": order.secret,
+            "doubtful": order.doubtful,
+        }
+    )
     if cold:
         return _execute(cold_command(program, facts), error_file)
     install_drill_handlers()
@@ -98,16 +121,34 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     return run_program(program, lambda error: report_error(error, facts, environment))
 
 
-def _watch_imports(config: LauncherConfig, rank: int, command: list[str], environment: dict[str, str]) -> None:
-    """If a preload has missed a variable, start over with ``command``. Only report it once other processes depend on this one."""
+def _watch_imports(
+    config: LauncherConfig, rank: int, command: list[str], environment: dict[str, str]
+) -> None:
+    """If a preload has missed a variable, start over with ``command``.
+
+    Only report it once other processes depend on this one.
+    """
     pid = os.getpid()
 
     def missed(variable: str, library: str) -> None:
         is_late = os.getpid() != pid or has_joined() or bool(list_children())
-        effect = "the preloaded library ignores it" if is_late else "each rank starts over in a new interpreter"
+        effect = (
+            "the preloaded library ignores it"
+            if is_late
+            else "each rank starts over in a new interpreter"
+        )
         field = "command" if variable == ARGV else "env"
-        text = f"{variable} changes before the script imports {library}, so {effect}; set it in `{field}` of the job"
-        leave_note(Path(config.shm), rank, EventReason.VARIABLE_IGNORED if is_late else EventReason.COLD_START, variable, text)
+        text = (
+            f"{variable} changes before the script imports {library}, so {effect}; "
+            f"set it in `{field}` of the job"
+        )
+        leave_note(
+            Path(config.shm),
+            rank,
+            EventReason.VARIABLE_IGNORED if is_late else EventReason.COLD_START,
+            variable,
+            text,
+        )
         print(f"keepstep: {text}", flush=True)
         if not is_late:
             os.chdir(config.cwd)
@@ -117,8 +158,16 @@ def _watch_imports(config: LauncherConfig, rank: int, command: list[str], enviro
 
 
 def reset_signals() -> None:
-    """Give ranks default signal handling. The launcher may inherit ignored signals, for example from a shell's background command."""
-    for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ, signal.SIGKILL, signal.SIGSTOP}:
+    """Give ranks default signal handling.
+
+    The launcher may inherit ignored signals, for example from a shell's background command.
+    """
+    for number in signal.valid_signals() - {
+        signal.SIGPIPE,
+        signal.SIGXFSZ,
+        signal.SIGKILL,
+        signal.SIGSTOP,
+    }:
         if signal.getsignal(number) not in (signal.SIG_DFL, None):
             signal.signal(number, signal.SIG_DFL)
     # The launcher itself must not react to it.
@@ -127,7 +176,10 @@ def reset_signals() -> None:
 
 
 def _draw_seeds() -> None:
-    """Give this rank its own random numbers, as a new interpreter would. Python does that for its own generator after a fork."""
+    """Give this rank its own random numbers, as a new interpreter would.
+
+    Python does that for its own generator after a fork.
+    """
     if "numpy" in sys.modules:
         sys.modules["numpy"].random.seed()
     if "torch" in sys.modules:
@@ -135,7 +187,10 @@ def _draw_seeds() -> None:
 
 
 def _redirect_output(log: int) -> None:
-    """Write stdout and stderr to the log pipe. ``sys.stdout`` and ``sys.stderr`` keep working, because the descriptors stay the same."""
+    """Write stdout and stderr to the log pipe.
+
+    ``sys.stdout`` and ``sys.stderr`` keep working, because the descriptors stay the same.
+    """
     os.dup2(log, 1)
     os.dup2(log, 2)
     if log > 2:
@@ -143,7 +198,10 @@ def _redirect_output(log: int) -> None:
 
 
 def _raise_oom_score() -> None:
-    """Make the kernel kill a rank before its agent, which maps the snapshots of all ranks. Warm launchers have 1000, and still go first."""
+    """Make the kernel kill a rank before its agent, which maps the snapshots of all ranks.
+
+    Warm launchers have 1000, and still go first.
+    """
     score = Path("/proc/self/oom_score_adj")
     with contextlib.suppress(OSError):
         inherited = int(score.read_text())
@@ -151,7 +209,10 @@ def _raise_oom_score() -> None:
 
 
 def _allow_tracing() -> None:
-    """Let the agent's py-spy read this process. With Yama's restrictions, only its ancestors could."""
+    """Let the agent's py-spy read this process.
+
+    With Yama's restrictions, only its ancestors could.
+    """
     ctypes.CDLL(None).prctl(_PR_SET_PTRACER, ctypes.c_ulong(-1), 0, 0, 0)
 
 
@@ -165,11 +226,17 @@ def _execute(command: list[str], error_file: Path) -> int:
         _set_ignored_signals(signal.SIG_IGN)
         message = f"cannot execute {command[0]!r}: {error.strerror}"
         print(message, file=sys.stderr, flush=True)
-        write_error(error_file, ErrorReport(type(error).__name__, message, message, f"command {command[0]!r}"))
+        write_error(
+            error_file,
+            ErrorReport(type(error).__name__, message, message, f"command {command[0]!r}"),
+        )
         return 126 if isinstance(error, PermissionError) else 127
 
 
 def _set_ignored_signals(action: signal.Handlers) -> None:
-    """Set the signals that Python ignores. Other programs expect the defaults: ``yes | head`` ends by SIGPIPE."""
+    """Set the signals that Python ignores.
+
+    Other programs expect the defaults: ``yes | head`` ends by SIGPIPE.
+    """
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, action)

@@ -1,10 +1,13 @@
-"""A standby: a forked process that waits to become a rank of the next generation, with its memory prepared.
+"""A standby: a forked process that waits to become a rank of the next generation, with its memory
+prepared.
 
-A fork shares all memory with its launcher. The first write to a page, or the first read of a library page, costs a page fault and often a
-copy. These faults take more than half of a rank's time to its first step. A standby has the same memory layout as a running rank, so it
-takes the faults for that rank's pages in advance. This costs tens of MB of private memory, not a full copy.
+A fork shares all memory with its launcher. The first write to a page, or the first read of a
+library page, costs a page fault and often a copy. These faults take more than half of a rank's time
+to its first step. A standby has the same memory layout as a running rank, so it takes the faults
+for that rank's pages in advance. This costs tens of MB of private memory, not a full copy.
 
-It waits for the rank's first step. Before that, it would slow down the rank's start, and miss many of its pages.
+It waits for the rank's first step. Before that, it would slow down the rank's start, and miss many
+of its pages.
 """
 
 from __future__ import annotations
@@ -40,7 +43,9 @@ _WRITTEN_PAGES = re.compile(rb"\x81+")
 
 
 def prefault_pages(rank: int) -> None:
-    """Take the page faults for all pages that ``rank``, a process forked from the same launcher, has used so far."""
+    """Take the page faults for all pages that ``rank``, a process forked from the same launcher,
+    has used so far.
+    """
     madvise = ctypes.CDLL(None).madvise
     # The rank may have ended.
     with contextlib.suppress(OSError), open(f"/proc/{rank}/pagemap", "rb", buffering=0) as pagemap:
@@ -54,26 +59,38 @@ def prefault_pages(rank: int) -> None:
 
 
 def _mappings() -> list[tuple[int, int]]:
-    """Return the address ranges of this process's private memory: libraries, heaps and malloc's mappings."""
+    """Return the address ranges of this process's private memory: libraries, heaps and malloc's
+    mappings.
+    """
     with open("/proc/self/maps") as file:
         found = [_MAPPING.match(line) for line in file]
     return [(int(m[1], 16), int(m[2], 16)) for m in found if m is not None]
 
 
-def wait_for_order(socket_fd: int, shm: Path, ranks: Mapping[int, int]) -> tuple[StartRank, int] | None:
-    """Wait until this process must become a rank. Returns the order and the log pipe; None if the launcher no longer needs it.
+def wait_for_order(
+    socket_fd: int, shm: Path, ranks: Mapping[int, int]
+) -> tuple[StartRank, int] | None:
+    """Wait until this process must become a rank.
 
-    ``ranks``: the running ones, by pid."""
+    Returns the order and the log pipe; None if the launcher no longer needs it.
+
+    ``ranks``: the running ones, by pid.
+    """
     pid, rank = next(iter(ranks.items()))
     with socket.socket(fileno=socket_fd) as link:
-        if _await_first_step(link, NodeFiles(shm).status_page(rank)) and _has_free_memory(len(ranks)):
+        if _await_first_step(link, NodeFiles(shm).status_page(rank)) and _has_free_memory(
+            len(ranks)
+        ):
             prefault_pages(pid)
         data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 1)
     return (decode_message(data, StartRank), fds[0]) if data else None
 
 
 def _await_first_step(link: socket.socket, status_page: Path) -> bool:
-    """Wait at most FIRST_STEP_S. Return False at once if the launcher sends an order or closes ``link``."""
+    """Wait at most FIRST_STEP_S.
+
+    Return False at once if the launcher sends an order or closes ``link``.
+    """
     orders = select.poll()
     orders.register(link, select.POLLIN)
     deadline = time.monotonic() + FIRST_STEP_S
@@ -84,12 +101,17 @@ def _await_first_step(link: socket.socket, status_page: Path) -> bool:
 
 
 def _has_stepped(status_page: Path) -> bool:
-    with contextlib.suppress(OSError, ValueError), contextlib.closing(StatusPage.open(status_page)) as page:
+    with (
+        contextlib.suppress(OSError, ValueError),
+        contextlib.closing(StatusPage.open(status_page)) as page,
+    ):
         return page.step > 0
     return False
 
 
 def _has_free_memory(standbys: int) -> bool:
-    """Return whether memory would suffice even if each standby copied all that it shares with the launcher."""
+    """Return whether memory would suffice even if each standby copied all that it shares with the
+    launcher.
+    """
     shared_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     return free_memory() > standbys * shared_bytes

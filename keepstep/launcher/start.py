@@ -1,8 +1,10 @@
 """Start the launcher: ``python start.py <socket fd> <config file> [careful]``.
-With ``warm <folder>``, start a warm launcher. With ``exec <socket fd>``, start the parent of a user's command.
+With ``warm <folder>``, start a warm launcher. With ``exec <socket fd>``, start the parent of a
+user's command.
 
-A job's PYTHONPATH may contain modules named like ours or like standard ones. While we import our own modules, we sort the path so that the
-right ones win. The framework and the ranks then use the original path.
+A job's PYTHONPATH may contain modules named like ours or like standard ones. While we import our
+own modules, we sort the path so that the right ones win. The framework and the ranks then use the
+original path.
 """
 
 import os
@@ -15,7 +17,11 @@ def start() -> None:
     original_path = list(sys.path)
     standard_library = os.path.dirname(os.__file__)
     install_folder = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-    sys.path.sort(key=lambda entry: 0 if entry.startswith(standard_library) else 1 if entry == install_folder else 2)
+    sys.path.sort(
+        key=lambda entry: (
+            0 if entry.startswith(standard_library) else 1 if entry == install_folder else 2
+        )
+    )
     if sys.argv[1] == "warm":
         from keepstep.launcher.warm.warm_launcher import main
     elif sys.argv[1] == "exec":

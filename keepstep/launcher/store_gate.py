@@ -1,8 +1,9 @@
-"""Serves PyTorch's rendezvous store behind a gate, because the store has no login: whoever reaches it can take the place of a rank.
+"""Serves PyTorch's rendezvous store behind a gate, because the store has no login: whoever reaches
+it can take the place of a rank.
 
-The gate owns the port that ranks know. It refuses strangers before it reads a byte, and relays all other connections to the store. The
-store accepts only a TCP socket, which all users of the machine could reach. So that socket requires TCP signatures (RFC 2385), with a
-key that only the gate knows.
+The gate owns the port that ranks know. It refuses strangers before it reads a byte, and relays all
+other connections to the store. The store accepts only a TCP socket, which all users of the machine
+could reach. So that socket requires TCP signatures (RFC 2385), with a key that only the gate knows.
 """
 
 from __future__ import annotations
@@ -36,15 +37,27 @@ _MD5SIG = struct.Struct("=H126xBBHi80s")
 
 
 def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
-    """Serve one generation's rendezvous store until killed. It listens before any rank starts, so no rank has to retry its connection."""
+    """Serve one generation's rendezvous store until killed.
+
+    It listens before any rank starts, so no rank has to retry its connection.
+    """
     from torch.distributed import TCPStore
 
     most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # each rank takes three
-    listener = socket.create_server((order.host, order.port), family=address_family(order.host), backlog=socket.SOMAXCONN)
+    listener = socket.create_server(
+        (order.host, order.port), family=address_family(order.host), backlog=socket.SOMAXCONN
+    )
     gate = StoreProxy(listener, shm)
     threading.Thread(target=gate.run, name="keepstep-gate", daemon=True).start()
-    create_store = partial(TCPStore, order.host, gate.port, is_master=True, wait_for_workers=False, master_listen_fd=gate.inner.detach())
+    create_store = partial(
+        TCPStore,
+        order.host,
+        gate.port,
+        is_master=True,
+        wait_for_workers=False,
+        master_listen_fd=gate.inner.detach(),
+    )
     try:
         store = create_store()
     except NotImplementedError:  # before torch 2.8, only the server without libuv takes a socket
@@ -56,7 +69,9 @@ def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
 
 
 class StoreProxy:
-    """Relays connections from ``listener`` to ``inner``, a listener that only this gate can reach."""
+    """Relays connections from ``listener`` to ``inner``, a listener that only this gate
+    can reach.
+    """
 
     def __init__(self, listener: socket.socket, shm: Path) -> None:
         self._listener = listener
@@ -69,8 +84,9 @@ class StoreProxy:
         except OSError as error:  # in FIPS mode, and in some sandboxes
             self._key = None
             text = (
-                f"this node's kernel cannot sign TCP connections ({error.strerror}), so other users of the node could reach the ranks' "
-                "rendezvous store and take the place of a rank. Share the node only with people you trust"
+                f"this node's kernel cannot sign TCP connections ({error.strerror}), "
+                "so other users of the node could reach the ranks' rendezvous store and take the "
+                "place of a rank. Share the node only with people you trust"
             )
             leave_note(shm, 0, EventReason.STORE_UNPROTECTED, "", text)
         self.inner.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -78,7 +94,11 @@ class StoreProxy:
         self.inner.listen(socket.SOMAXCONN)
 
     def run(self) -> None:
-        """Serve forever. If that fails, end the process: the agent notices that, but not a store that no longer answers."""
+        """Serve forever.
+
+        If that fails, end the process: the agent notices that, but not a store that no longer
+        answers.
+        """
         try:
             asyncio.run(self._accept())
         finally:
@@ -90,13 +110,19 @@ class StoreProxy:
         while True:
             with contextlib.suppress(ConnectionError):
                 outer, peer = await asyncio.get_running_loop().sock_accept(self._listener)
-                who = describe_untrusted_peer(self._shm, to_endpoint(outer.getsockname()), to_endpoint(peer))
+                who = describe_untrusted_peer(
+                    self._shm, to_endpoint(outer.getsockname()), to_endpoint(peer)
+                )
                 if who is None and not was_reset(outer):  # in this order
                     relays.add(relay := asyncio.create_task(self._relay(outer)))
                     relay.add_done_callback(relays.discard)
                 else:
                     report_untrusted_peer(
-                        self._shm, 0, who or "", "the ranks' rendezvous store", "KeepStep refused the connection, so it got nothing"
+                        self._shm,
+                        0,
+                        who or "",
+                        "the ranks' rendezvous store",
+                        "KeepStep refused the connection, so it got nothing",
                     )
                     outer.close()
             await asyncio.sleep(0)  # a flood of connections must not stall the relays
@@ -123,5 +149,12 @@ async def _copy(source: socket.socket, target: socket.socket) -> None:
 
 
 def _sign(end: socket.socket, key: bytes) -> None:
-    """Make the kernel sign the socket's packets, and drop those without the signature. Prefix length 0 means: from every address."""
-    end.setsockopt(socket.IPPROTO_TCP, _TCP_MD5SIG_EXT, _MD5SIG.pack(socket.AF_INET, _FLAG_PREFIX, 0, len(key), 0, key))
+    """Make the kernel sign the socket's packets, and drop those without the signature.
+
+    Prefix length 0 means: from every address.
+    """
+    end.setsockopt(
+        socket.IPPROTO_TCP,
+        _TCP_MD5SIG_EXT,
+        _MD5SIG.pack(socket.AF_INET, _FLAG_PREFIX, 0, len(key), 0, key),
+    )

@@ -2,7 +2,8 @@
 
 The rank's command may be a shell, a pipeline or a wrapper around the training program.
 - Each process gets at most one SIGTERM from us.
-- A program's child processes are its own business until it ends. So data loader workers stay alive while it saves.
+- A program's child processes are its own business until it ends. So data loader workers stay alive
+  while it saves.
 - A rank has ended when none of its processes is left.
 """
 
@@ -28,8 +29,11 @@ _BACKGROUND = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGQUIT - 1)
 
 @dataclass(frozen=True)
 class ProcessTreeEntry:
-    """``forked``: runs its parent's program. ``background``: a shell started it and did not wait. ``reads``, ``writes``: pipes at stdin,
-    stdout, stderr."""
+    """``forked``: runs its parent's program.
+
+    ``background``: a shell started it and did not wait. ``reads``, ``writes``: pipes at stdin,
+    stdout, stderr.
+    """
 
     pid: int
     parent: int
@@ -41,7 +45,10 @@ class ProcessTreeEntry:
 
     @property
     def is_shell(self) -> bool:
-        return os.path.basename(self.command.split(b"\0", 1)[0]).lstrip(b"-").decode(errors="replace") in SHELLS
+        return (
+            os.path.basename(self.command.split(b"\0", 1)[0]).lstrip(b"-").decode(errors="replace")
+            in SHELLS
+        )
 
     @property
     def is_helper(self) -> bool:
@@ -49,22 +56,33 @@ class ProcessTreeEntry:
         return not self.is_shell and (self.forked or b"multiprocessing" in self.command)
 
 
-def pids_to_signal(roots: Iterable[int], tree: Mapping[int, ProcessTreeEntry], signaled: Container[int]) -> list[int]:
-    """Return the processes that need SIGTERM now. ``roots``: processes whose parents are gone. ``signaled``: those that already got it.
+def pids_to_signal(
+    roots: Iterable[int], tree: Mapping[int, ProcessTreeEntry], signaled: Container[int]
+) -> list[int]:
+    """Return the processes that need SIGTERM now.
 
-    A signaled shell either dies at once, which makes its command a root, or has a trap that runs after its command. So we signal that
-    command too. We leave background commands to the trap, which runs at once. A process that reads from a pipe must still receive the
-    writer's last output, and ends by itself afterwards."""
+    ``roots``: processes whose parents are gone. ``signaled``: those that already got it. A signaled
+    shell either dies at once, which makes its command a root, or has a trap that runs after its
+    command. So we signal that command too. We leave background commands to the trap, which runs at
+    once. A process that reads from a pipe must still receive the writer's last output, and ends by
+    itself afterwards.
+    """
     found = []
     queue = list(roots)
     while queue:
         process = tree.get(queue.pop(0))
-        if process is None or any(process.reads in other.writes for other in tree.values() if other.pid != process.pid):
+        if process is None or any(
+            process.reads in other.writes for other in tree.values() if other.pid != process.pid
+        ):
             continue
         if process.pid not in signaled:
             found.append(process.pid)
         elif process.is_shell:
-            queue += [other.pid for other in tree.values() if other.parent == process.pid and not other.background]
+            queue += [
+                other.pid
+                for other in tree.values()
+                if other.parent == process.pid and not other.background
+            ]
     return found
 
 
@@ -82,8 +100,14 @@ class RankTermination:
     def advance(self, orphans: Collection[int]) -> bool:
         """Signal the processes that need it now. Returns False once nothing of the rank is left.
 
-        ``orphans``: the rank's processes whose parents have ended. An orphan counts until its exit code is known, even if it has ended."""
-        roots = [pid for pid in ([self.root] if self.code is None else []) + list(orphans) if read_process_state(pid) not in (None, "Z")]
+        ``orphans``: the rank's processes whose parents have ended. An orphan counts until its exit
+        code is known, even if it has ended.
+        """
+        roots = [
+            pid
+            for pid in ([self.root] if self.code is None else []) + list(orphans)
+            if read_process_state(pid) not in (None, "Z")
+        ]
         pids = (pid for root_pid in roots for pid in (root_pid, *list_descendants(root_pid)))
         tree = {process.pid: process for process in map(read_process, pids) if process is not None}
         helpers = [pid for pid in roots if pid != self.root and pid in tree and tree[pid].is_helper]
@@ -108,7 +132,11 @@ class RankTermination:
             self.codes.append(code)
 
     def exit_code(self) -> int:
-        """Return the rank's exit code. If SIGTERM ended the first process at once, those of the processes that it started count instead."""
+        """Return the rank's exit code.
+
+        If SIGTERM ended the first process at once, those of the processes that it started count
+        instead.
+        """
         assert self.code is not None
         others = [code for code in self.codes if code not in _BY_SIGTERM]
         return next(filter(None, others), 0) if self.code in _BY_SIGTERM and others else self.code
@@ -127,7 +155,15 @@ def read_process(pid: int) -> ProcessTreeEntry | None:
     reads, *writes = (_pipe(pid, fd) for fd in range(3))
     ignored = int(status["SigIgn"], 16)
     background = ignored & _BACKGROUND == _BACKGROUND
-    return ProcessTreeEntry(pid, int(status["PPid"]), command, forked, background, reads, frozenset(filter(None, writes)))
+    return ProcessTreeEntry(
+        pid,
+        int(status["PPid"]),
+        command,
+        forked,
+        background,
+        reads,
+        frozenset(filter(None, writes)),
+    )
 
 
 def _pipe(pid: int, fd: int) -> str | None:

@@ -1,6 +1,8 @@
-"""The registry of all that KeepStep changes in other libraries, and of the private names that it uses there.
+"""The registry of all that KeepStep changes in other libraries, and of the private names that it
+uses there.
 
-``patch`` has the mechanism. Each other module is a table of ``LibraryPatch`` constants for one library, and imports no framework.
+``patch`` has the mechanism. Each other module is a table of ``LibraryPatch`` constants for one
+library, and imports no framework.
 """
 
 from importlib import import_module
@@ -12,5 +14,10 @@ from keepstep.patches.patch import LibraryPatch
 def list_patches() -> list[LibraryPatch]:
     """Return the patches of all tables, sorted by name."""
     tables = [import_module(f"{__name__}.{module.name}") for module in iter_modules(__path__)]
-    patches = {value for table in tables for value in vars(table).values() if isinstance(value, LibraryPatch)}
+    patches = {
+        value
+        for table in tables
+        for value in vars(table).values()
+        if isinstance(value, LibraryPatch)
+    }
     return sorted(patches, key=lambda patch: patch.name)

@@ -1,4 +1,6 @@
-"""Patches that follow the position in the training data: DataLoader, torchdata, accelerate, datasets, and the queues of prefetchers."""
+"""Patches that follow the position in the training data: DataLoader, torchdata, accelerate,
+datasets, and the queues of prefetchers.
+"""
 
 from __future__ import annotations
 
@@ -9,31 +11,47 @@ SKIP_BATCHES = LibraryPatch(
     "start a DataLoader in the middle of an epoch",
     {"DataLoader": "__iter__ batch_sampler dataset collate_fn worker_init_fn"},
 )
-WORKER_SEEDS = LibraryPatch("torch.worker_seeds", "seed persistent loader workers alike after a restart", {"DataLoader": "_get_iterator"})
+WORKER_SEEDS = LibraryPatch(
+    "torch.worker_seeds",
+    "seed persistent loader workers alike after a restart",
+    {"DataLoader": "_get_iterator"},
+)
 STATEFUL_LOADER = LibraryPatch(
     "torchdata.position",
     "follow the position of a StatefulDataLoader",
-    {"StatefulDataLoader": "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state", "iterator": "__next__ _num_yielded"},
+    {
+        "StatefulDataLoader": (
+            "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state"
+        ),
+        "iterator": "__next__ _num_yielded",
+    },
 )
 PREPARED_LOADER = LibraryPatch(
     "accelerate.position",
     "follow the position of a loader from accelerator.prepare",
     {
-        "DataLoaderAdapter": "base_dataloader skip_batches iteration end_of_dataloader gradient_state.dataloader_references",
+        "DataLoaderAdapter": (
+            "base_dataloader skip_batches iteration end_of_dataloader "
+            "gradient_state.dataloader_references"
+        ),
         "DataLoaderDispatcher": "split_batches state.num_processes state.process_index",
     },
 )
 STREAM_POSITION = LibraryPatch(
     "datasets.position",
     "seek in a streaming dataset",
-    {"IterableDataset": "state_dict _ex_iterable _starting_state_dict _prepare_ex_iterable_for_iteration"},
+    {
+        "IterableDataset": (
+            "state_dict _ex_iterable _starting_state_dict _prepare_ex_iterable_for_iteration"
+        )
+    },
 )
 STREAM_SHUFFLE = LibraryPatch(
     "datasets.shuffle",
     "seek in the shuffle of a streaming dataset",
     {
-        "BufferShuffledExamplesIterable": """ex_iterable buffer_size generator shift_rngs shuffle_data_sources shard_data_sources
-            iter_arrow _init_state_dict _state_dict"""
+        "BufferShuffledExamplesIterable": """ex_iterable buffer_size generator shift_rngs
+            shuffle_data_sources shard_data_sources iter_arrow _init_state_dict _state_dict"""
     },
 )
 PREFETCH_QUEUES = LibraryPatch(
@@ -42,5 +60,7 @@ PREFETCH_QUEUES = LibraryPatch(
     {"Queue": "_put _get", "Future": "set_result result"},
 )
 CACHE_NAMES = LibraryPatch(
-    "datasets.cache_names", "give each forked rank its own names for cache files", {"datasets/fingerprint.py": "fingerprint_rng"}
+    "datasets.cache_names",
+    "give each forked rank its own names for cache files",
+    {"datasets/fingerprint.py": "fingerprint_rng"},
 )

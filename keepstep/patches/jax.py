@@ -7,7 +7,9 @@ JOIN = LibraryPatch(
     "connect the ranks of JAX, keep its server on one address, and cut off strangers",
     {
         "jax": "_src.distributed.global_state _src.xla_bridge.backends_are_initialized",
-        "global_state": "client shutdown initialize(coordinator_bind_address, cluster_detection_method)",
+        "global_state": (
+            "client shutdown initialize(coordinator_bind_address, cluster_detection_method)"
+        ),
     },
 )
 GLOO_INTERFACE = LibraryPatch(
@@ -24,13 +26,21 @@ COMPILE_CACHE = LibraryPatch(
     "jax.compile_cache",
     "keep compiled functions for a restart",
     {
-        "jax": "_src.compiler._cache_write(cache_key, compile_time_secs, module_name, backend, executable) "
-        "_src.compilation_cache.get_file_cache _src.compilation_cache.put_executable_and_time",
+        "jax": (
+            "_src.compiler._cache_write(cache_key, compile_time_secs, module_name, backend, "
+            "executable) _src.compilation_cache.get_file_cache "
+            "_src.compilation_cache.put_executable_and_time"
+        ),
         "CacheInterface": "_path",
     },
     optional=True,
 )
-GPU_CHECK = LibraryPatch("jax.gpu_check", "notice that JAX falls back to the CPU", {"jax": "_src.xla_bridge.backends"}, optional=True)
+GPU_CHECK = LibraryPatch(
+    "jax.gpu_check",
+    "notice that JAX falls back to the CPU",
+    {"jax": "_src.xla_bridge.backends"},
+    optional=True,
+)
 PROFILER = LibraryPatch(
     "jax.profiler",
     "end its own profile before the script starts one",

@@ -16,8 +16,9 @@ ACCELERATE_SETTINGS = LibraryPatch(
     "accelerate.launch_settings",
     "give ranks the settings of `accelerate launch`",
     {
-        "launch": """launch_command launch_command_parser default_config_file simple_launcher multi_gpu_launcher deepspeed_launcher
-            prepare_simple_launcher_cmd_env prepare_multi_gpu_env prepare_deepspeed_cmd_env"""
+        "launch": """launch_command launch_command_parser default_config_file simple_launcher
+            multi_gpu_launcher deepspeed_launcher prepare_simple_launcher_cmd_env
+            prepare_multi_gpu_env prepare_deepspeed_cmd_env"""
     },
 )
 ACCELERATE_LAUNCH = LibraryPatch(
@@ -26,5 +27,7 @@ ACCELERATE_LAUNCH = LibraryPatch(
     {"launch": "simple_launcher(args) prepare_simple_launcher_cmd_env(args)"},
 )
 DEEPSPEED_LAUNCH = LibraryPatch(
-    "deepspeed.nested_launch", "take the place of a `deepspeed` that the job's command starts", {"runner": "main(args)"}
+    "deepspeed.nested_launch",
+    "take the place of a `deepspeed` that the job's command starts",
+    {"runner": "main(args)"},
 )

@@ -32,7 +32,8 @@ class PatchMismatch(Exception):
 class LibraryPatch:
     """One purpose for which KeepStep replaces functions of a library, or uses its private names.
 
-    An optional patch turns itself off if it fails. Any other one raises, and its caller lowers the job's protection.
+    An optional patch turns itself off if it fails. Any other one raises, and its caller lowers the
+    job's protection.
     """
 
     name: str  # "library.purpose", with the library's import name
@@ -46,7 +47,9 @@ class LibraryPatch:
 
     @property
     def is_on(self) -> bool:
-        return not self.optional or not (self.has_failed or os.environ.get(OPTIONAL_PATCHES_VARIABLE) == "0")
+        return not self.optional or not (
+            self.has_failed or os.environ.get(OPTIONAL_PATCHES_VARIABLE) == "0"
+        )
 
     def check(self, **owners: Any) -> None:
         """Raise PatchMismatch unless each object has what ``needs`` lists under its keyword."""
@@ -65,7 +68,10 @@ class LibraryPatch:
         return True
 
     def attempt(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Return the result of a function that installs or uses this patch. None if an optional patch is off, or fails now."""
+        """Return the result of a function that installs or uses this patch.
+
+        None if an optional patch is off, or fails now.
+        """
         if not self.is_on:
             return None
         try:
@@ -77,22 +83,34 @@ class LibraryPatch:
             return None
 
     def wrap(self, owner: Any, **wrappers: Callable[..., Any]) -> ExitStack:
-        """Wrap functions of a module, a class or an object. Each wrapper gets the original function, and then the call's arguments.
+        """Wrap functions of a module, a class or an object.
 
-        Close the result to undo it. If the wrapper of an optional patch fails, the caller still gets the original's result.
+        Each wrapper gets the original function, and then the call's arguments. Close the result to
+        undo it. If the wrapper of an optional patch fails, the caller still gets the original's
+        result.
         """
-        return self.decorate(owner, **{name: partial(self._bind, wrapper) for name, wrapper in wrappers.items()})
+        return self.decorate(
+            owner, **{name: partial(self._bind, wrapper) for name, wrapper in wrappers.items()}
+        )
 
     def decorate(self, owner: Any, **decorators: Callable[[Any], Any]) -> ExitStack:
-        """Like ``wrap``, for functions that must never be skipped, or must be fast. Each decorator returns the original's replacement."""
+        """Like ``wrap``, for functions that must never be skipped, or must be fast.
+
+        Each decorator returns the original's replacement.
+        """
         return self.attempt(self._decorate_all, owner, decorators) or ExitStack()
 
     def replace(self, owner: Any, **values: Any) -> ExitStack:
-        """Set attributes. Close the result to undo it. If the script sets one meanwhile, the script's value stays."""
+        """Set attributes.
+
+        Close the result to undo it. If the script sets one meanwhile, the script's value stays.
+        """
         return self.attempt(_set_all, owner, values) or ExitStack()
 
     def swap(self, owner: Any, **fields: Any) -> ExitStack:
-        """Like ``replace``, for the fields of an object that forbids assignments, as a DataLoader does."""
+        """Like ``replace``, for the fields of an object that forbids assignments, as a DataLoader
+        does.
+        """
         undo = ExitStack()
         if self.is_on:
             undo.callback(vars(owner).update, {name: vars(owner)[name] for name in fields})
@@ -103,17 +121,27 @@ class LibraryPatch:
         """Warn once that the job goes on without this patch."""
         if not self.has_failed:
             self.has_failed = True
-            text = f"KeepStep cannot {self.reason}, because its patch {self.name} failed with {error!r}. Training goes on without it"
+            text = (
+                f"KeepStep cannot {self.reason}, because its patch {self.name} failed with "
+                f"{error!r}. Training goes on without it"
+            )
             _failures[self.name] = text
             _warn(self.name, text)
 
-    def _decorate_all(self, owner: Any, decorators: Mapping[str, Callable[[Any], Any]]) -> ExitStack:
+    def _decorate_all(
+        self, owner: Any, decorators: Mapping[str, Callable[[Any], Any]]
+    ) -> ExitStack:
         for name in decorators:
             if not hasattr(owner, name):
                 raise self._mismatch(name)
-        return _set_all(owner, {name: _decorate(owner, name, decorator) for name, decorator in decorators.items()})
+        return _set_all(
+            owner,
+            {name: _decorate(owner, name, decorator) for name, decorator in decorators.items()},
+        )
 
-    def _bind(self, wrapper: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+    def _bind(
+        self, wrapper: Callable[..., Any], original: Callable[..., Any]
+    ) -> Callable[..., Any]:
         @wraps(original)
         def patched(*args: Any, **options: Any) -> Any:
             if not self.optional:
@@ -138,7 +166,9 @@ class LibraryPatch:
 
 
 def repeat_failures() -> None:
-    """Warn in a new rank about the patches that failed in its launcher, which may have started before the job."""
+    """Warn in a new rank about the patches that failed in its launcher, which may have started
+    before the job.
+    """
     for name, text in _failures.items():
         _warn(name, text)
 
@@ -147,11 +177,19 @@ def _warn(name: str, text: str) -> None:
     print(f"keepstep: {text}", file=sys.stderr, flush=True)
     shm = os.environ.get("KEEPSTEP_SHM")
     if shm:
-        leave_note(Path(shm), int(os.environ.get("KEEPSTEP_RANK", 0)), EventReason.UNTESTED_VERSION, name, text)
+        leave_note(
+            Path(shm),
+            int(os.environ.get("KEEPSTEP_RANK", 0)),
+            EventReason.UNTESTED_VERSION,
+            name,
+            text,
+        )
 
 
 class _RecordedCall:
-    """Calls a function and keeps the outcome, so that a failed wrapper neither repeats the call nor hides its error."""
+    """Calls a function and keeps the outcome, so that a failed wrapper neither repeats the call nor
+    hides its error.
+    """
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.__wrapped__ = function
@@ -174,7 +212,10 @@ def _has_member(owner: Any, path: str, parameters: list[str]) -> bool:
 
 
 def _decorate(owner: Any, name: str, decorator: Callable[[Any], Any]) -> Any:
-    """Return the replacement of a function. A static method stays static, and a class method still gets the class that it is called on."""
+    """Return the replacement of a function.
+
+    A static method stays static, and a class method still gets the class that it is called on.
+    """
     declared = inspect.getattr_static(owner, name, None) if isinstance(owner, type) else None
     if isinstance(declared, classmethod):
 
@@ -206,10 +247,17 @@ def _put_back(owner: Any, name: str, ours: Any, before: Any) -> None:
 
 
 def limit_to_thread(wrapper: Callable[..., Any]) -> Callable[..., Any]:
-    """Make the wrapper of a class's method act only in the calling thread. Another one may run another training."""
+    """Make the wrapper of a class's method act only in the calling thread.
+
+    Another one may run another training.
+    """
     thread = threading.current_thread()
 
     def call(original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        return wrapper(original, *args, **options) if threading.current_thread() is thread else original(*args, **options)
+        return (
+            wrapper(original, *args, **options)
+            if threading.current_thread() is thread
+            else original(*args, **options)
+        )
 
     return call

@@ -1,4 +1,6 @@
-"""Patches of Python itself, and the private names with which a launcher finds out whether it can fork."""
+"""Patches of Python itself, and the private names with which a launcher finds out whether it can
+fork.
+"""
 
 from keepstep.patches.patch import LibraryPatch
 
@@ -14,7 +16,11 @@ VARIABLE_READS = LibraryPatch(
 )
 # The public ``run_module`` runs the code in another namespace than ``__main__``, and takes it away
 # before exit handlers run.
-RUN_MODULE = LibraryPatch("python.run_module", "run `python -m` in a fork of the launcher", {"runpy": "_run_module_as_main"})
+RUN_MODULE = LibraryPatch(
+    "python.run_module",
+    "run `python -m` in a fork of the launcher",
+    {"runpy": "_run_module_as_main"},
+)
 KNOWN_OBJECTS = LibraryPatch(
     "python.known_objects",
     "tell the script's state and threads from those of Python and its libraries",
@@ -26,8 +32,12 @@ TORCH_STARTED = LibraryPatch(
     {"torch": "cuda._is_in_bad_fork"},
 )
 JAX_STARTED = LibraryPatch(
-    "jax.started_device", "see that an import has started JAX's devices", {"jax": "_src.xla_bridge.backends_are_initialized"}
+    "jax.started_device",
+    "see that an import has started JAX's devices",
+    {"jax": "_src.xla_bridge.backends_are_initialized"},
 )
 TENSORFLOW_STARTED = LibraryPatch(
-    "tensorflow.started_device", "see that an import has started TensorFlow's devices", {"Context": "_initialized"}
+    "tensorflow.started_device",
+    "see that an import has started TensorFlow's devices",
+    {"Context": "_initialized"},
 )

@@ -7,9 +7,17 @@ from keepstep.patches.patch import LibraryPatch
 GROUP_GUARD = LibraryPatch(
     "torch.group_guard",
     "keep other users from connecting to process groups",
-    {"distributed": "distributed_c10d._new_process_group_helper(group_size, group_rank, backend, store)"},
+    {
+        "distributed": (
+            "distributed_c10d._new_process_group_helper(group_size, group_rank, backend, store)"
+        )
+    },
 )
-STEP_COUNTING = LibraryPatch("torch.step_counting", "count optimizer steps", {"torch": "compiler.disable compiler.is_compiling"})
+STEP_COUNTING = LibraryPatch(
+    "torch.step_counting",
+    "count optimizer steps",
+    {"torch": "compiler.disable compiler.is_compiling"},
+)
 MISSING_GPUS = LibraryPatch(
     "torch.missing_gpus",
     "stop a script that falls back to the CPU because its GPUs are missing",
@@ -31,16 +39,22 @@ PRELOADING = LibraryPatch(
 # -- joining
 
 DEFAULT_STORE = LibraryPatch(
-    "torch.default_store", "join the script's own process group", {"distributed": "distributed_c10d._world.pg_map"}
+    "torch.default_store",
+    "join the script's own process group",
+    {"distributed": "distributed_c10d._world.pg_map"},
 )
 CPU_COLLECTIVES = LibraryPatch(
-    "torch.cpu_collectives", "let a group of GPUs take CPU tensors", {"ProcessGroup": "_get_backend _register_backend"}
+    "torch.cpu_collectives",
+    "let a group of GPUs take CPU tensors",
+    {"ProcessGroup": "_get_backend _register_backend"},
 )
 TIMEOUTS = LibraryPatch(
     "torch.timeouts",
     "replace PyTorch's default timeouts with the job's limits",
     {
-        "distributed_c10d": "default_pg_timeout default_pg_nccl_timeout _world.pg_map ProcessGroup._get_backend",
+        "distributed_c10d": (
+            "default_pg_timeout default_pg_nccl_timeout _world.pg_map ProcessGroup._get_backend"
+        ),
         "torch/_C/_distributed_c10d.pyi": "_timeout _set_default_timeout",
     },
     optional=True,
@@ -53,7 +67,10 @@ TENSORS = LibraryPatch(
     "copy tensors and notice their changes",
     {
         "torch": "_foreach_copy_ Tensor._base Tensor._version",
-        "distributed": "tensor.DTensor._local_tensor tensor.DTensor._spec _functional_collectives.AsyncCollectiveTensor",
+        "distributed": (
+            "tensor.DTensor._local_tensor tensor.DTensor._spec "
+            "_functional_collectives.AsyncCollectiveTensor"
+        ),
     },
 )
 MODULES = LibraryPatch(
@@ -71,7 +88,9 @@ SKIPPED_UPDATES = LibraryPatch(
     {"GradScaler": "_per_optimizer_states", "torch/amp/grad_scaler.py": "optimizer.found_inf"},
 )
 SCHEDULERS = LibraryPatch(
-    "torch.schedulers", "apply changed settings to a restored schedule", {"torch/optim/lr_scheduler.py": "_last_lr _step_count _schedulers"}
+    "torch.schedulers",
+    "apply changed settings to a restored schedule",
+    {"torch/optim/lr_scheduler.py": "_last_lr _step_count _schedulers"},
 )
 UNSAVED_LOADERS = LibraryPatch(
     "torch.unsaved_loaders",
@@ -84,10 +103,15 @@ FSDP = LibraryPatch(
     {
         "FullyShardedDataParallel": "_handle",
         "FlatParamHandle": "flat_param uses_sharded_strategy reshard post_reshard",
-        "FlatParameter": "_param_infos _shapes _contiguities _shard_param_infos _shared_param_infos _fsdp_flattened _params",
+        "FlatParameter": (
+            "_param_infos _shapes _contiguities _shard_param_infos _shared_param_infos "
+            "_fsdp_flattened _params"
+        ),
         "torch/distributed/fsdp/_flat_param.py": "_local_shard",
         "torch/distributed/fsdp/_init_utils.py": "_inter_node_pg",
-        "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
+        (
+            "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py"
+        ): "_checkpoint_wrapped_module",
     },
 )
 FULLY_SHARD = LibraryPatch(
@@ -106,7 +130,10 @@ BACKGROUND_COPIES = LibraryPatch(
     "torch.background_copies",
     "copy snapshots while training goes on",
     {
-        "torch": "_C.DisableTorchFunction Tensor._cdata UntypedStorage._share_fd_cpu_ UntypedStorage._share_filename_cpu_",
+        "torch": (
+            "_C.DisableTorchFunction Tensor._cdata UntypedStorage._share_fd_cpu_ "
+            "UntypedStorage._share_filename_cpu_"
+        ),
         "torch/_C/__init__.pyi": "_storage_Use_Count",
         "torch/_dynamo/symbolic_convert.py": "current_tx one_graph",
     },
@@ -121,9 +148,15 @@ DIRECT_RESTORE = LibraryPatch(
 
 # -- imported checkpoints
 
-TORCHSCRIPT_GUARD = LibraryPatch("torch.torchscript_guard", "keep an imported checkpoint from running TorchScript", {"jit": "load"})
+TORCHSCRIPT_GUARD = LibraryPatch(
+    "torch.torchscript_guard",
+    "keep an imported checkpoint from running TorchScript",
+    {"jit": "load"},
+)
 WORKER_PICKLES = LibraryPatch(
-    "multiprocessing.worker_pickles", "let loader workers send samples while an imported checkpoint loads", {"ForkingPickler": "loads"}
+    "multiprocessing.worker_pickles",
+    "let loader workers send samples while an imported checkpoint loads",
+    {"ForkingPickler": "loads"},
 )
 LOADER_GUARD = LibraryPatch(
     "torchdata.pickle_guard",
@@ -146,7 +179,12 @@ DATA_TIMING = LibraryPatch(
 DDP_TIMING = LibraryPatch(
     "torch.ddp_timing",
     "measure how long DDP waits for other ranks",
-    {"torch": "autograd.Variable._execution_engine.queue_callback nn.parallel.DistributedDataParallel._sync_buffers"},
+    {
+        "torch": (
+            "autograd.Variable._execution_engine.queue_callback "
+            "nn.parallel.DistributedDataParallel._sync_buffers"
+        )
+    },
     optional=True,
 )
 FSDP_TIMING = LibraryPatch(
@@ -169,4 +207,6 @@ PROFILER = LibraryPatch(
     "keep its trace apart from the script's profiler",
     {"torch": "profiler.profile.prepare_trace autograd.profiler._is_profiler_enabled"},
 )
-FP32_STUDY = LibraryPatch("torch.fp32_study", "turn off autocast in a precision study", {"torch": "autocast.__enter__"})
+FP32_STUDY = LibraryPatch(
+    "torch.fp32_study", "turn off autocast in a precision study", {"torch": "autocast.__enter__"}
+)

@@ -1,24 +1,41 @@
-"""What KeepStep changes in TensorFlow, Keras and tf_keras, and the private names that it uses there."""
+"""What KeepStep changes in TensorFlow, Keras and tf_keras, and the private names that it uses
+there.
+"""
 
 from keepstep.patches.patch import LibraryPatch
 
 FIT = LibraryPatch(
     "keras.fit",
     "protect `fit` without an added line",
-    {"Model": "fit(callbacks, epochs, initial_epoch, validation_data, validation_split, verbose)", "BackupAndRestore": "on_train_begin"},
+    {
+        "Model": (
+            "fit(callbacks, epochs, initial_epoch, validation_data, validation_split, verbose)"
+        ),
+        "BackupAndRestore": "on_train_begin",
+    },
 )
 RESUME = LibraryPatch(
     "keras.resume",
     "continue `fit` at the saved epoch, with its metrics and its learning rate",
-    {"Model": "_initial_epoch _symbolic_build(data_batch)", "Optimizer": "_learning_rate", "Callback": "_model"},
+    {
+        "Model": "_initial_epoch _symbolic_build(data_batch)",
+        "Optimizer": "_learning_rate",
+        "Callback": "_model",
+    },
 )
-CALLBACK_ORDER = LibraryPatch("keras.callback_order", "count a step after all other callbacks", {"CallbackList": "set_model"})
+CALLBACK_ORDER = LibraryPatch(
+    "keras.callback_order", "count a step after all other callbacks", {"CallbackList": "set_model"}
+)
 REPLAY = LibraryPatch(
     "keras.replay",
     "bring `fit` to its position in the data",
     {"Model": "train_function evaluate get_metrics_result", "CallbackList": "callbacks"},
 )
-ARRAY_ORDER = LibraryPatch("keras.array_order", "restore the order of arrays in a script without a seed", {"random": "shuffle"})
+ARRAY_ORDER = LibraryPatch(
+    "keras.array_order",
+    "restore the order of arrays in a script without a seed",
+    {"random": "shuffle"},
+)
 LEGACY_RESUME = LibraryPatch(
     "tf_keras.resume",
     "continue `fit` at the saved epoch, with its metrics",
@@ -35,7 +52,9 @@ LEGACY_VARIABLES = LibraryPatch(
         "LegacyOptimizer": "_create_all_weights _hyper",
     },
 )
-MODULES = LibraryPatch("tensorflow.modules", "find the Keras objects in a tf.Module", {"Module": "_flatten(predicate)"})
+MODULES = LibraryPatch(
+    "tensorflow.modules", "find the Keras objects in a tf.Module", {"Module": "_flatten(predicate)"}
+)
 DATASETS = LibraryPatch(
     "tensorflow.datasets",
     "find the sources of a dataset",
@@ -44,15 +63,22 @@ DATASETS = LibraryPatch(
 WORKERS = LibraryPatch(
     "tensorflow.workers",
     "keep TensorFlow from ending healthy workers",
-    {"Context": "_initialized configure_coordination_service", "CollectiveAllReduceExtended": "_enable_check_health"},
+    {
+        "Context": "_initialized configure_coordination_service",
+        "CollectiveAllReduceExtended": "_enable_check_health",
+    },
 )
-FIT_ON_WORKERS = LibraryPatch("keras.fit_on_workers", "explain why Keras 3 cannot fit on several workers", {"Model": "fit"})
+FIT_ON_WORKERS = LibraryPatch(
+    "keras.fit_on_workers", "explain why Keras 3 cannot fit on several workers", {"Model": "fit"}
+)
 UNEVEN_BATCHES = LibraryPatch(
     "keras.uneven_batches",
     "resume at a batch that the replicas cannot split evenly",
     {"Model": "fit", "Strategy": "reduce"},
 )
-STABLE_GRAPH = LibraryPatch("keras.stable_graph", "train with the same graph after a restart", {"Model": "train_function"})
+STABLE_GRAPH = LibraryPatch(
+    "keras.stable_graph", "train with the same graph after a restart", {"Model": "train_function"}
+)
 FULL_PRECISION = LibraryPatch(
     "keras.full_precision",
     "turn off mixed precision in a precision study",
@@ -66,7 +92,10 @@ DROPOUT_MASKS = LibraryPatch(
 DATA_TIMING = LibraryPatch(
     "tensorflow.data_timing",
     "measure how long `fit` waits for data",
-    {"Iterator": "__next__ get_next get_next_as_optional", "tensorflow": "config.experimental.enable_op_determinism"},
+    {
+        "Iterator": "__next__ get_next get_next_as_optional",
+        "tensorflow": "config.experimental.enable_op_determinism",
+    },
     optional=True,
 )
 PROFILER = LibraryPatch(

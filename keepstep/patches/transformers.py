@@ -18,14 +18,19 @@ LOOP = LibraryPatch(
     "resume the Trainer's loop at the saved batch",
     {
         "module": "skip_first_batches TrainerState.load_from_json TrainerState.best_global_step",
-        "Trainer": """set_initial_training_values get_batch_samples(epoch_iterator, num_batches) training_step evaluate predict
-            _inner_training_loop _maybe_log_save_evaluate(tr_loss)""",
+        "Trainer": """set_initial_training_values get_batch_samples(epoch_iterator, num_batches)
+            training_step evaluate predict _inner_training_loop
+            _maybe_log_save_evaluate(tr_loss)""",
         # Once training has begun.
         "trainer": "_total_loss_scalar _globalstep_last_logged current_flos",
         "transformers/trainer.py": f"{EPOCH_METHOD} {FIRST_STEP}",
     },
 )
-OWN_CHECKPOINTS = LibraryPatch("transformers.own_checkpoints", "tell this job's checkpoints from others", {"Trainer": "save_model"})
+OWN_CHECKPOINTS = LibraryPatch(
+    "transformers.own_checkpoints",
+    "tell this job's checkpoints from others",
+    {"Trainer": "save_model"},
+)
 OUTPUT_DIR = LibraryPatch(
     "transformers.output_dir",
     "let a restarted script accept the files that it left in output_dir",

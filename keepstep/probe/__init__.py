@@ -1,1 +1,3 @@
-"""``python -m keepstep.probe``: a job that measures what its nodes offer, for ``keepstep study preflight``."""
+"""``python -m keepstep.probe``: a job that measures what its nodes offer, for
+``keepstep study preflight``.
+"""

@@ -14,7 +14,25 @@ from time import perf_counter
 from keepstep.protocol.trial_facts import PreflightProbe
 
 INPUTS = "inputs"
-CODE = (".py", ".pyc", ".pyi", ".ipynb", ".sh", ".so", ".c", ".cc", ".cpp", ".cu", ".h", ".md", ".yaml", ".yml", ".toml", ".cfg", ".lock")
+CODE = (
+    ".py",
+    ".pyc",
+    ".pyi",
+    ".ipynb",
+    ".sh",
+    ".so",
+    ".c",
+    ".cc",
+    ".cpp",
+    ".cu",
+    ".h",
+    ".md",
+    ".yaml",
+    ".yml",
+    ".toml",
+    ".cfg",
+    ".lock",
+)
 WALK_S = 2.0
 READ_S = 1.0
 SAMPLED = 500  # files
@@ -36,19 +54,32 @@ def measure_files(work: Path, walk_s: float = WALK_S) -> PreflightProbe:
                 is_complete = False
                 break
     sizes = [size for _, size in files]
-    probe = PreflightProbe(files=len(files), total_bytes=sum(sizes), median_file_bytes=median_low(sizes) if sizes else None)
+    probe = PreflightProbe(
+        files=len(files),
+        total_bytes=sum(sizes),
+        median_file_bytes=median_low(sizes) if sizes else None,
+    )
     per_file, per_byte = _read_speed(random.Random(0).sample(files, min(len(files), SAMPLED)))
-    return replace(probe, walk_complete=is_complete, read_files_per_second=per_file, read_bytes_per_second=per_byte)
+    return replace(
+        probe,
+        walk_complete=is_complete,
+        read_files_per_second=per_file,
+        read_bytes_per_second=per_byte,
+    )
 
 
 def _walk(top: str, is_input: bool, seen: set[tuple[int, int]]) -> Iterator[tuple[str, int] | None]:
-    """Yield (path, bytes) for each data file and None for any other entry, so that the caller can stop at any time."""
+    """Yield (path, bytes) for each data file and None for any other entry, so that the caller can
+    stop at any time.
+    """
     folders = [top]
     while folders:
         yield None
         with contextlib.suppress(OSError):
             status = os.stat(folder := folders.pop())
-            if (status.st_dev, status.st_ino) in seen or os.path.exists(os.path.join(folder, "pyvenv.cfg")):
+            if (status.st_dev, status.st_ino) in seen or os.path.exists(
+                os.path.join(folder, "pyvenv.cfg")
+            ):
                 continue
             # Inputs are links, and links may form a circle.
             seen.add((status.st_dev, status.st_ino))

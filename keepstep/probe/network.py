@@ -21,7 +21,10 @@ LIMIT_S = 5.0  # no larger size begins after this
 
 
 def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float, float | None]:
-    """Return the latency in seconds, and the bus bandwidth in bytes per second. That is None if the latency hides it."""
+    """Return the latency in seconds, and the bus bandwidth in bytes per second.
+
+    That is None if the latency hides it.
+    """
     begun = perf_counter()
 
     def seconds_for(size: int, may_skip_below: float) -> tuple[float, bool]:
@@ -34,7 +37,9 @@ def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float
             return perf_counter() - start
 
         run()  # compiles, connects, and brings the ranks in step
-        once, elapsed = np.median(all_gather(all_reduce, rank, ranks, [timed(), perf_counter() - begun]), axis=0)
+        once, elapsed = np.median(
+            all_gather(all_reduce, rank, ranks, [timed(), perf_counter() - begun]), axis=0
+        )
         if once < may_skip_below and elapsed < LIMIT_S:
             return float(once), False
         typical = median(timed() for _ in range(int(np.clip(REPEATING_S / once, 1, MOST_REPEATS))))
@@ -44,13 +49,19 @@ def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float
 
     latency, _ = seconds_for(4, 0.0)
     for size in SIZES:
-        seconds, is_last = seconds_for(size, 0.0 if size == SIZES[-1] else latency + max(latency, LONG_ENOUGH_S))
+        seconds, is_last = seconds_for(
+            size, 0.0 if size == SIZES[-1] else latency + max(latency, LONG_ENOUGH_S)
+        )
         if is_last:
             break
-    return latency, size * 2 * (ranks - 1) / ranks / (seconds - latency) if seconds >= 2 * latency else None
+    return latency, size * 2 * (ranks - 1) / ranks / (
+        seconds - latency
+    ) if seconds >= 2 * latency else None
 
 
-def all_gather(all_reduce: AllReduce, rank: int, ranks: int, own: Sequence[float]) -> list[list[float]]:
+def all_gather(
+    all_reduce: AllReduce, rank: int, ranks: int, own: Sequence[float]
+) -> list[list[float]]:
     """Return the numbers of all ranks, with the precision of float32."""
     table = np.zeros((ranks, len(own)), np.float32)
     table[rank] = own

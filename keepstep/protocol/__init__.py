@@ -18,6 +18,7 @@ class ProtocolVersionError(ValueError):
 
 def describe_version_mismatch(agent: int, job: int) -> str:
     return (
-        f"KeepStep on the node speaks protocol version {agent}, but KeepStep in the job's Python speaks version {job}, "
-        "so no rank can start. Install the same version of keepstep in both"
+        f"KeepStep on the node speaks protocol version {agent}, "
+        f"but KeepStep in the job's Python speaks version {job}, so no rank can start. "
+        "Install the same version of keepstep in both"
     )

@@ -1,7 +1,8 @@
 """The messages between an agent and its launchers. PURE.
 
-Each is the JSON list ``[version, class name, fields]``. That shape never changes, so any two versions can tell that they differ. Fields are
-plain JSON values. An agent validates them, because a launcher runs in the job's runtime.
+Each is the JSON list ``[version, class name, fields]``. That shape never changes, so any two
+versions can tell that they differ. Fields are plain JSON values. An agent validates them, because a
+launcher runs in the job's runtime.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ class LauncherOrder(ProtocolMessage):
 
 @dataclass(frozen=True)
 class StartRank(LauncherOrder):
-    """Comes with the rank's log pipe. ``secret`` and ``doubtful`` name the variables whose values are masked in errors."""
+    """Comes with the rank's log pipe.
+
+    ``secret`` and ``doubtful`` name the variables whose values are masked in errors.
+    """
 
     rank: int
     generation: int
@@ -82,7 +86,10 @@ class LauncherReport(ProtocolMessage):
 
 @dataclass(frozen=True)
 class Ready(LauncherReport):
-    """The first report. ``problem``: why no rank can start. ``cold``: why each rank needs a new interpreter."""
+    """The first report.
+
+    ``problem``: why no rank can start. ``cold``: why each rank needs a new interpreter.
+    """
 
     problem: str | None
     cold: str | None = None
@@ -137,9 +144,13 @@ class Killed(LauncherReport):
 
 @dataclass(frozen=True)
 class StartLauncher(ProtocolMessage):
-    """``config``: the file with a LauncherConfig. ``errors``: the file for the launcher's own output.
+    """``config``: the file with a LauncherConfig.
 
-    ``home``: the folder of a new warm launcher, if the job needs more imports. Empty: the job's launcher does them."""
+    ``errors``: the file for the launcher's own output.
+
+    ``home``: the folder of a new warm launcher, if the job needs more imports. Empty: the job's
+    launcher does them.
+    """
 
     env: dict[str, str] = field(repr=False)
     cwd: str
@@ -192,7 +203,12 @@ class ExecExited(ProtocolMessage):
 
 
 _KINDS = {
-    kind.__name__: kind for kind in (*ProtocolMessage.__subclasses__(), *LauncherOrder.__subclasses__(), *LauncherReport.__subclasses__())
+    kind.__name__: kind
+    for kind in (
+        *ProtocolMessage.__subclasses__(),
+        *LauncherOrder.__subclasses__(),
+        *LauncherReport.__subclasses__(),
+    )
 }
 M = TypeVar("M", bound=ProtocolMessage)
 
@@ -202,7 +218,10 @@ def encode_message(message: ProtocolMessage) -> bytes:
 
 
 def decode_message(data: bytes, expected: type[M]) -> M:
-    """Return the message, which must be an ``expected``. Raises VersionMismatch, and ValueError for other data."""
+    """Return the message, which must be an ``expected``.
+
+    Raises VersionMismatch, and ValueError for other data.
+    """
     kind, fields = _parse_message(data, expected)
     return kind(**fields)
 
@@ -223,5 +242,7 @@ def _parse_message(data: bytes, expected: type[M]) -> tuple[type[M], dict[str, A
         raise ProtocolVersionError(version)
     kind = _KINDS.get(name)
     if kind is None or not issubclass(kind, expected):
-        raise ValueError(f"expected the message {expected.__name__}, but got {escape_text(name[:100])}")
+        raise ValueError(
+            f"expected the message {expected.__name__}, but got {escape_text(name[:100])}"
+        )
     return kind, fields

@@ -1,4 +1,6 @@
-"""The names of the files that an agent, its launcher and its ranks keep in their node's shared memory."""
+"""The names of the files that an agent, its launcher and its ranks keep in their node's shared
+memory.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,10 @@ MAX_FILE_BYTES = 1 << 20
 
 @dataclass(frozen=True)
 class NodeFiles:
-    """``shm``: the node's folder. Where a method takes a string, "*" makes the name a pattern for ``glob``."""
+    """``shm``: the node's folder.
+
+    Where a method takes a string, "*" makes the name a pattern for ``glob``.
+    """
 
     shm: Path
 
@@ -50,7 +55,9 @@ class NodeFiles:
         return self.shm / f"inbox-{rank}-{slot}"
 
     def restore_pending(self) -> Path:
-        """While this file exists, the snapshots to restore are not complete and verified on all nodes."""
+        """While this file exists, the snapshots to restore are not complete and verified on all
+        nodes.
+        """
         return self.shm / "restore-pending"
 
     def pieces(self) -> Path:
@@ -62,7 +69,10 @@ class NodeFiles:
         return self.shm / f"staged-{checkpoint}"
 
     def trace(self, rank: int) -> Path:
-        """A link to the folder for a profile. The folder is on disk, because snapshots need the shared memory."""
+        """A link to the folder for a profile.
+
+        The folder is on disk, because snapshots need the shared memory.
+        """
         return self.shm / f"trace-{rank}"
 
     def collective_question(self, rank: int) -> Path:
@@ -159,7 +169,10 @@ class NodeFiles:
 
 
 def read_rank_file(file: Path, limit: int = MAX_FILE_BYTES) -> bytes:
-    """Return the first ``limit`` bytes of a file that a rank can replace. Raises OSError, also for a link or a pipe."""
+    """Return the first ``limit`` bytes of a file that a rank can replace.
+
+    Raises OSError, also for a link or a pipe.
+    """
     opened = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         return os.pread(opened, limit, 0)
@@ -173,7 +186,9 @@ def read_rank_json(file: Path, kind: Any) -> Any:
 
 
 def open_owned_file(file: Path | str, flags: int) -> int:
-    """Like ``os.open``, but refuse a link or another user's file: after a cleaning, that user can take our folder's name."""
+    """Like ``os.open``, but refuse a link or another user's file: after a cleaning, that user can
+    take our folder's name.
+    """
     opened = os.open(file, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     if os.fstat(opened).st_uid != os.geteuid():
         os.close(opened)

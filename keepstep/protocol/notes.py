@@ -1,7 +1,8 @@
-"""Notes from a rank to its agent, which turns each one into an event. They are files in the node's shared memory.
+"""Notes from a rank to its agent, which turns each one into an event.
 
-A note has a reason, a key and a text. Only the first note with a given reason and key counts, across the ranks of a node and restarts in
-place. So a rank may leave the same note again.
+They are files in the node's shared memory. A note has a reason, a key and a text. Only the first
+note with a given reason and key counts, across the ranks of a node and restarts in place. So a rank
+may leave the same note again.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ _NAME = re.compile(fnmatch.translate(NodeFiles(Path()).note("*", "*").name))
 
 
 def leave_note(shm: Path, rank: int, reason: EventReason, key: str, text: str) -> None:
-    """Leave ``text`` for the agent. If shared memory is full or gone, training continues without the event."""
+    """Leave ``text`` for the agent.
+
+    If shared memory is full or gone, training continues without the event.
+    """
     name = NodeFiles(shm).note(reason, f"{zlib.crc32(key.encode()):08x}").name
     fresh = shm / f".{name}.{rank}"
     with contextlib.suppress(OSError):
@@ -59,7 +63,10 @@ def leave_note(shm: Path, rank: int, reason: EventReason, key: str, text: str) -
 
 
 def read_notes(shm: Path, known: Collection[str]) -> dict[str, RankNote]:
-    """Return the notes by name, except for the ``known`` names. A note that breaks a rule becomes one that says so."""
+    """Return the notes by name, except for the ``known`` names.
+
+    A note that breaks a rule becomes one that says so.
+    """
     try:
         names = [name for name in filter(_NAME.match, os.listdir(shm)) if name not in known]
     except OSError:
@@ -73,7 +80,9 @@ def read_notes(shm: Path, known: Collection[str]) -> dict[str, RankNote]:
         if counts[reason] < MAX_PER_REASON:
             found[name] = _read_note(shm / name, reason)
         elif counts[reason] == MAX_PER_REASON:
-            found[name] = _describe_refusal(f"its node has {MAX_PER_REASON} notes with that reason, and takes no more")
+            found[name] = _describe_refusal(
+                f"its node has {MAX_PER_REASON} notes with that reason, and takes no more"
+            )
         counts[reason] += 1
     return found
 

@@ -35,17 +35,34 @@ class ProtectionReport:
         return ". ".join(filter(None, (self.reason, self.remedy)))
 
     def describe_refusal(self, demanded: str) -> str:
-        return f"restart.min_protection is {demanded}, but the job's protection is {self.level}. {self.text}. Or lower that setting"
+        return (
+            f"restart.min_protection is {demanded}, but the job's protection is {self.level}. "
+            f"{self.text}. Or lower that setting"
+        )
 
 
 @dataclass(frozen=True)
 class FirstUpdate:
-    """The state before the first counted update of a start. Two starts that share a fingerprint began with the same weights."""
+    """The state before the first counted update of a start.
+
+    Two starts that share a fingerprint began with the same weights.
+    """
 
     fingerprints: Annotated[tuple[Annotated[str, ValueLimits(16)], ...], ValueLimits(2)]
     has_optimizer_state: bool
 
 
-ADD_RESUME = "If the script saves checkpoints, name them in `restart.resume`. To get snapshots, call `run.restore` and `run.step`"
-NEVER_RESTORES = ProtectionReport(ProtectionLevel.NONE, "The script trains without `run.restore`, so KeepStep saves no state", ADD_RESUME)
-LATER_LOOP = ProtectionReport(ProtectionLevel.NONE, "After a training with snapshots, a loop trains without `run.restore`", ADD_RESUME)
+ADD_RESUME = (
+    "If the script saves checkpoints, name them in `restart.resume`. "
+    "To get snapshots, call `run.restore` and `run.step`"
+)
+NEVER_RESTORES = ProtectionReport(
+    ProtectionLevel.NONE,
+    "The script trains without `run.restore`, so KeepStep saves no state",
+    ADD_RESUME,
+)
+LATER_LOOP = ProtectionReport(
+    ProtectionLevel.NONE,
+    "After a training with snapshots, a loop trains without `run.restore`",
+    ADD_RESUME,
+)

@@ -1,6 +1,7 @@
-"""A rank's place in the group, its shared memory and the state to resume from. The agent passes them as environment variables.
+"""A rank's place in the group, its shared memory and the state to resume from.
 
-There are three cases: under KeepStep (KEEPSTEP_SHM is set), under another launcher that sets torchrun's variables, and without a launcher.
+The agent passes them as environment variables. There are three cases: under KeepStep (KEEPSTEP_SHM
+is set), under another launcher that sets torchrun's variables, and without a launcher.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ class RankPosition:
 
 @dataclass(frozen=True)
 class RestoreConfig:
-    """The state to resume from. ``staged`` is a folder in shared memory with a checkpoint, or None to use the snapshots there."""
+    """The state to resume from.
+
+    ``staged`` is a folder in shared memory with a checkpoint, or None to use the snapshots there.
+    """
 
     step: int
     source: str
@@ -56,7 +60,10 @@ class TrialConfig:
 
 @dataclass(frozen=True)
 class RankConfig:
-    """``shm`` is None if no snapshots are taken. ``snapshot_every`` None means "auto". ``every_steps`` None: no periodic checkpoints."""
+    """``shm`` is None if no snapshots are taken.
+
+    ``snapshot_every`` None means "auto". ``every_steps`` None: no periodic checkpoints.
+    """
 
     place: RankPosition
     framework: str | None
@@ -84,11 +91,19 @@ class RankConfig:
         return self.shm is not None or self.place.world_size > 1
 
     def variables(self) -> dict[str, str]:
-        """Return the variables from which ``read_environment`` builds this config again, except for ``master``."""
+        """Return the variables from which ``read_environment`` builds this config again, except for
+        ``master``.
+        """
         env = {f"KEEPSTEP_{name.upper()}": str(value) for name, value in asdict(self.place).items()}
         for name, variable in _VARIABLES.items():
             value = getattr(self, name)
-            text = variable.for_none if value is None else json.dumps(vars(value)) if is_dataclass(value) else str(value)
+            text = (
+                variable.for_none
+                if value is None
+                else json.dumps(vars(value))
+                if is_dataclass(value)
+                else str(value)
+            )
             if text is not None:
                 env[variable.name] = text
         return env
@@ -105,15 +120,33 @@ def read_environment(env: Mapping[str, str] = os.environ) -> RankConfig:
         generation=_read_number(env, "KEEPSTEP_GENERATION", 0),
     )
     if place.rank >= max(1, place.world_size):
-        raise BadEnvironment(f"{prefix}RANK is {place.rank}, but must be below {prefix}WORLD_SIZE, which is {place.world_size}")
-    master = (env["MASTER_ADDR"], _read_number(env, "MASTER_PORT", 0)) if prefix and "MASTER_ADDR" in env else None
-    return RankConfig(place, master=master, **{name: variable.read(env) for name, variable in _VARIABLES.items()})
+        raise BadEnvironment(
+            f"{prefix}RANK is {place.rank}, but must be below {prefix}WORLD_SIZE, "
+            f"which is {place.world_size}"
+        )
+    master = (
+        (env["MASTER_ADDR"], _read_number(env, "MASTER_PORT", 0))
+        if prefix and "MASTER_ADDR" in env
+        else None
+    )
+    return RankConfig(
+        place, master=master, **{name: variable.read(env) for name, variable in _VARIABLES.items()}
+    )
 
 
 def background_bytes(env: Mapping[str, str] = os.environ) -> int | None:
-    """Return the size from which a state is copied in the background; None: never. The user may set it. Raises BadEnvironment."""
-    megabytes = _EnvironmentVariable(BACKGROUND_VARIABLE, _parse_whole_number, f'{_WHOLE}, or "never"', for_none="never").read(env)
-    return None if env.get(BACKGROUND_VARIABLE) == "never" else (BACKGROUND_MB if megabytes is None else megabytes) * 10**6
+    """Return the size from which a state is copied in the background; None: never.
+
+    The user may set it. Raises BadEnvironment.
+    """
+    megabytes = _EnvironmentVariable(
+        BACKGROUND_VARIABLE, _parse_whole_number, f'{_WHOLE}, or "never"', for_none="never"
+    ).read(env)
+    return (
+        None
+        if env.get(BACKGROUND_VARIABLE) == "never"
+        else (BACKGROUND_MB if megabytes is None else megabytes) * 10**6
+    )
 
 
 def _read_number(env: Mapping[str, str], name: str, default: int) -> int:
@@ -129,7 +162,9 @@ def _parse_whole_number(text: str) -> int:
 
 def _parse_restore(text: str) -> RestoreConfig:
     value = json.loads(text)
-    optional = {name: value.get(name) for name in ("staged", "world_size", "source_folders", "newest_step")}
+    optional = {
+        name: value.get(name) for name in ("staged", "world_size", "source_folders", "newest_step")
+    }
     return RestoreConfig(int(value["step"]), str(value["source"]), **optional)
 
 
@@ -161,20 +196,39 @@ _WHOLE = "a whole number, 0 or more"
 _VARIABLES = {  # by field of RankConfig
     "framework": _EnvironmentVariable("KEEPSTEP_FRAMEWORK"),
     "strategy": _EnvironmentVariable("KEEPSTEP_STRATEGY", for_none=""),
-    "devices": _EnvironmentVariable("KEEPSTEP_DEVICES", lambda text: _parse_whole_number(text) or None, _WHOLE),
+    "devices": _EnvironmentVariable(
+        "KEEPSTEP_DEVICES", lambda text: _parse_whole_number(text) or None, _WHOLE
+    ),
     "shm": _EnvironmentVariable("KEEPSTEP_SHM", Path),
-    "every_steps": _EnvironmentVariable("KEEPSTEP_EVERY_STEPS", lambda text: _parse_whole_number(text) or None, _WHOLE, for_none=""),
-    "snapshot_every": _EnvironmentVariable("KEEPSTEP_SNAPSHOT_EVERY", _parse_whole_number, _WHOLE, for_none="auto"),
+    "every_steps": _EnvironmentVariable(
+        "KEEPSTEP_EVERY_STEPS", lambda text: _parse_whole_number(text) or None, _WHOLE, for_none=""
+    ),
+    "snapshot_every": _EnvironmentVariable(
+        "KEEPSTEP_SNAPSHOT_EVERY", _parse_whole_number, _WHOLE, for_none="auto"
+    ),
     "restore": _EnvironmentVariable(
-        "KEEPSTEP_RESTORE", _parse_restore, 'null or an object with "step", "source" and "staged"', for_none="null"
+        "KEEPSTEP_RESTORE",
+        _parse_restore,
+        'null or an object with "step", "source" and "staged"',
+        for_none="null",
     ),
     "store_secret": _EnvironmentVariable("KEEPSTEP_STORE_SECRET", default=""),
     "trial": _EnvironmentVariable("KEEPSTEP_TRIAL", lambda text: TrialConfig(**json.loads(text))),
-    "neighbor": _EnvironmentVariable("KEEPSTEP_NEIGHBOR", lambda text: PeerAddress(**json.loads(text))),
-    "full_world_size": _EnvironmentVariable("KEEPSTEP_FULL_WORLD_SIZE", _parse_whole_number, _WHOLE, default=0),
+    "neighbor": _EnvironmentVariable(
+        "KEEPSTEP_NEIGHBOR", lambda text: PeerAddress(**json.loads(text))
+    ),
+    "full_world_size": _EnvironmentVariable(
+        "KEEPSTEP_FULL_WORLD_SIZE", _parse_whole_number, _WHOLE, default=0
+    ),
     "role": _EnvironmentVariable("KEEPSTEP_ROLE"),
     "stop_at": _EnvironmentVariable(STOP_VARIABLE, _parse_whole_number, _WHOLE),
-    "min_protection": _EnvironmentVariable("KEEPSTEP_MIN_PROTECTION", ProtectionLevel, default=ProtectionLevel.NONE),
-    "unprotected": _EnvironmentVariable("KEEPSTEP_UNPROTECTED", lambda text: text == "True", default=False),
-    "verifies": _EnvironmentVariable("KEEPSTEP_VERIFIES", lambda text: text == "True", default=True),
+    "min_protection": _EnvironmentVariable(
+        "KEEPSTEP_MIN_PROTECTION", ProtectionLevel, default=ProtectionLevel.NONE
+    ),
+    "unprotected": _EnvironmentVariable(
+        "KEEPSTEP_UNPROTECTED", lambda text: text == "True", default=False
+    ),
+    "verifies": _EnvironmentVariable(
+        "KEEPSTEP_VERIFIES", lambda text: text == "True", default=True
+    ),
 }

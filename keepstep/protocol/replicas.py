@@ -1,6 +1,7 @@
-"""The files with which replicas are compared. A replica is one rank's copy of the state that all ranks share.
+"""The files with which replicas are compared.
 
-A rank keeps its newest digests in one small file. Those of its single arrays are read only after a difference.
+A replica is one rank's copy of the state that all ranks share. A rank keeps its newest digests in
+one small file. Those of its single arrays are read only after a difference.
 """
 
 from __future__ import annotations
@@ -63,7 +64,12 @@ def group_ranks(pairs: Iterable[tuple[ReplicaDigest, int]]) -> RankDigests:
 def read_digests(shm: Path, rank: int) -> tuple[ReplicaDigest, ...]:
     """Return a rank's digests, oldest first."""
     try:
-        return tuple(read_rank_json(NodeFiles(shm).replica_digests(rank), Annotated[list[ReplicaDigest], ValueLimits(KEPT_DIGESTS)]))
+        return tuple(
+            read_rank_json(
+                NodeFiles(shm).replica_digests(rank),
+                Annotated[list[ReplicaDigest], ValueLimits(KEPT_DIGESTS)],
+            )
+        )
     except (OSError, ValueError):
         return ()
 
@@ -82,4 +88,6 @@ def publish_digest(shm: Path, rank: int, digest: ReplicaDigest, arrays: ArrayDig
     for old in digests[:-KEPT_DIGESTS]:
         files.array_digests(rank, old.step).unlink(missing_ok=True)
     write_atomically(files.array_digests(rank, digest.step), json.dumps(arrays).encode())
-    write_atomically(files.replica_digests(rank), json.dumps(digests[-KEPT_DIGESTS:], default=vars).encode())
+    write_atomically(
+        files.replica_digests(rank), json.dumps(digests[-KEPT_DIGESTS:], default=vars).encode()
+    )

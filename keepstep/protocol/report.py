@@ -36,9 +36,12 @@ class Source(StrEnum):
 
 @dataclass(frozen=True)
 class StepTimes:
-    """How a rank spent its time, from the end of its generation's first step to the end of its newest one. Values only grow.
+    """How a rank spent its time, from the end of its generation's first step to the end of its
+    newest one.
 
-    The parts are seconds within ``seconds`` and do not overlap. The rest is computing. None: KeepStep cannot measure it for this script."""
+    Values only grow. The parts are seconds within ``seconds`` and do not overlap. The rest is
+    computing. None: KeepStep cannot measure it for this script.
+    """
 
     steps: int
     seconds: float

@@ -1,7 +1,8 @@
 """The table of roles, for strategies whose ranks do different work.
 
-A rank either trains or serves. A serving rank works for the training ones: it reports no steps, saves no state, and never ends on its own.
-The world size, and all rules about steps, snapshots and success, count only the training ranks.
+A rank either trains or serves. A serving rank works for the training ones: it reports no steps,
+saves no state, and never ends on its own. The world size, and all rules about steps, snapshots and
+success, count only the training ranks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""How a node's ranks and their agent talk about rounds: the agent leaves its verdict in a file, and ranks ring a bell, which is a pipe."""
+"""How a node's ranks and their agent talk about rounds: the agent leaves its verdict in a file, and
+ranks ring a bell, which is a pipe.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,10 @@ from keepstep.protocol.node_files import NodeFiles, write_atomically
 
 @dataclass(frozen=True)
 class RoundVerdict:
-    """What the rounds have settled. Within a generation, only ``agreed`` may decrease: back to ``safe``, if it is damaged."""
+    """What the rounds have settled.
+
+    Within a generation, only ``agreed`` may decrease: back to ``safe``, if it is damaged.
+    """
 
     safe: int = 0  # all ranks have this step; 0: none yet
     agreed: int = 0  # likewise; newer than ``safe`` while its parity is computed

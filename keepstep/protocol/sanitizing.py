@@ -1,7 +1,8 @@
 """Makes a value that comes from a job fit its declared type. PURE.
 
-Every number and text of the result can be stored in SQL, sent as JSON, and used as a date. One bad value costs as little as possible:
-a collection loses that item, and a field gets its default. Only a bad field without a default spoils the record that holds it.
+Every number and text of the result can be stored in SQL, sent as JSON, and used as a date. One bad
+value costs as little as possible: a collection loses that item, and a field gets its default. Only
+a bad field without a default spoils the record that holds it.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ CUT_MARK = " [cut]"
 
 @dataclass(frozen=True)
 class ValueLimits:
-    """For ``Annotated``: the range of a number, or the greatest length of a text or a collection."""
+    """For ``Annotated``: the range of a number, or the greatest length of a text or a
+    collection.
+    """
 
     high: float
     low: float = 0
@@ -40,9 +43,12 @@ Sanitizer = Callable[[Any, Problems], Any]
 
 
 def sanitize(kind: Any, value: Any, name: str) -> tuple[Any, Problems]:
-    """Return ``value`` as a valid ``kind``, and what was left out. Raises ValueError if nothing is left.
+    """Return ``value`` as a valid ``kind``, and what was left out.
 
-    ``value`` may also be parsed JSON. Problems and errors call it ``name``, and never quote it."""
+    Raises ValueError if nothing is left.
+
+    ``value`` may also be parsed JSON. Problems and errors call it ``name``, and never quote it.
+    """
     problems: Problems = []
     return _build_sanitizer(kind, name)(value, problems), problems
 
@@ -72,7 +78,9 @@ def _build_sanitizer(kind: Any, name: str, limits: ValueLimits | None = None) ->
     origin = get_origin(kind)
     inner = get_args(kind)
     if origin is Annotated:
-        return _build_sanitizer(inner[0], name, next((note for note in inner if isinstance(note, ValueLimits)), None))
+        return _build_sanitizer(
+            inner[0], name, next((note for note in inner if isinstance(note, ValueLimits)), None)
+        )
     if len(inner) == 2 and inner[1] is NoneType:
         required = _build_sanitizer(inner[0], name)
         return lambda value, problems: None if value is None else required(value, problems)
@@ -80,7 +88,9 @@ def _build_sanitizer(kind: Any, name: str, limits: ValueLimits | None = None) ->
         return partial(_sanitize_tuple, name, [_build_sanitizer(part, name) for part in inner])
     if origin in (tuple, list, frozenset, dict):
         item = tuple.__class_getitem__(inner) if origin is dict else inner[0]
-        return partial(_sanitize_collection, name, origin, limits or _COLLECTION, _build_sanitizer(item, name))
+        return partial(
+            _sanitize_collection, name, origin, limits or _COLLECTION, _build_sanitizer(item, name)
+        )
     if is_dataclass(kind):
         return _build_record_sanitizer(kind, name)
     if issubclass(kind, Enum):
@@ -97,8 +107,15 @@ def _build_sanitizer(kind: Any, name: str, limits: ValueLimits | None = None) ->
 
 def _build_record_sanitizer(kind: Any, name: str) -> Sanitizer:
     hints = get_type_hints(kind, include_extras=True)
-    sanitizers = {field.name: _build_sanitizer(hints[field.name], f"{name}.{field.name}") for field in fields(kind)}
-    required = {field.name for field in fields(kind) if field.default is MISSING and field.default_factory is MISSING}
+    sanitizers = {
+        field.name: _build_sanitizer(hints[field.name], f"{name}.{field.name}")
+        for field in fields(kind)
+    }
+    required = {
+        field.name
+        for field in fields(kind)
+        if field.default is MISSING and field.default_factory is MISSING
+    }
 
     def sanitize_record(value: Any, problems: Problems) -> Any:
         given = vars(value) if isinstance(value, kind) else value
@@ -118,7 +135,9 @@ def _build_record_sanitizer(kind: Any, name: str) -> Sanitizer:
     return sanitize_record
 
 
-def _sanitize_collection(name: str, kind: type, limits: ValueLimits, sanitizer: Sanitizer, value: Any, problems: Problems) -> Any:
+def _sanitize_collection(
+    name: str, kind: type, limits: ValueLimits, sanitizer: Sanitizer, value: Any, problems: Problems
+) -> Any:
     if not isinstance(value, dict if kind is dict else (tuple, list, set, frozenset)):
         raise ValueError(f"{name} is not a collection")
     items = list(value.items() if isinstance(value, dict) else value)
@@ -133,10 +152,14 @@ def _sanitize_collection(name: str, kind: type, limits: ValueLimits, sanitizer: 
     return kind(valid)
 
 
-def _sanitize_tuple(name: str, sanitizers: list[Sanitizer], value: Any, problems: Problems) -> tuple[Any, ...]:
+def _sanitize_tuple(
+    name: str, sanitizers: list[Sanitizer], value: Any, problems: Problems
+) -> tuple[Any, ...]:
     if not isinstance(value, tuple | list) or len(value) != len(sanitizers):
         raise ValueError(f"{name} does not have {len(sanitizers)} parts")
-    return tuple(sanitizer(part, problems) for sanitizer, part in zip(sanitizers, value, strict=True))
+    return tuple(
+        sanitizer(part, problems) for sanitizer, part in zip(sanitizers, value, strict=True)
+    )
 
 
 def _sanitize_enum(name: str, members: dict[str, Enum], value: Any, _: Problems) -> Enum:

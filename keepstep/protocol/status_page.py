@@ -1,8 +1,10 @@
-"""The status page: a small memory-mapped file on which a rank shows its step, phase and metrics without a system call.
+"""The status page: a small memory-mapped file on which a rank shows its step, phase and metrics
+without a system call.
 
-The rank is the only writer, except for the requests, which the agent writes. Each field is one aligned 8-byte word, so readers
-never see half a value. Metrics carry a sequence number, and readers drop them if it changed. The file outlives the rank, so the agent can
-still read the last step of a killed one.
+The rank is the only writer, except for the requests, which the agent writes. Each field is one
+aligned 8-byte word, so readers never see half a value. Metrics carry a sequence number, and readers
+drop them if it changed. The file outlives the rank, so the agent can still read the last step of a
+killed one.
 """
 
 from __future__ import annotations
@@ -70,7 +72,10 @@ _METRICS_ROOM = _AT_NAN_STEP - _AT_METRICS - 16
 
 @dataclass(frozen=True)
 class StatusView:
-    """The contents at one moment. Times are in Unix seconds. ``step`` and ``restored`` are 0 if there is none."""
+    """The contents at one moment.
+
+    Times are in Unix seconds. ``step`` and ``restored`` are 0 if there is none.
+    """
 
     generation: int
     pid: int
@@ -121,14 +126,21 @@ class StatusPage:
 
     @classmethod
     def create(cls, path: Path, generation: int, pid: int) -> StatusPage:
-        """Create a status page. It replaces an older one by rename, which does not disturb readers of the old file."""
+        """Create a status page.
+
+        It replaces an older one by rename, which does not disturb readers of the old file.
+        """
         fresh = path.with_name(f"{path.name}.{pid}.new")
         with open(fresh, "w+b") as file:
             # So that a full /dev/shm raises here instead of causing SIGBUS later.
             os.posix_fallocate(file.fileno(), 0, SIZE)
             status_page = cls(mmap.mmap(file.fileno(), SIZE))
         now = unix_time()
-        for at, value in ((_AT_GENERATION, generation), (_AT_PID, pid), (_AT_PHASE, _PHASES.index(RankPhase.START))):
+        for at, value in (
+            (_AT_GENERATION, generation),
+            (_AT_PID, pid),
+            (_AT_PHASE, _PHASES.index(RankPhase.START)),
+        ):
             status_page._put(at, value)
         for at in (_AT_PHASE_AT, _AT_STARTED_AT):
             status_page._put_time(at, now)
@@ -138,7 +150,10 @@ class StatusPage:
 
     @classmethod
     def open(cls, path: Path) -> StatusPage:
-        """Map an existing status page. Raises FileNotFoundError, or ValueError if the file is something else."""
+        """Map an existing status page.
+
+        Raises FileNotFoundError, or ValueError if the file is something else.
+        """
         with open(path, "r+b") as file:
             if os.fstat(file.fileno()).st_size != SIZE:
                 raise ValueError(f"{path} is not a status page: wrong size")
@@ -152,7 +167,10 @@ class StatusPage:
 
     @property
     def is_truncated(self) -> bool:
-        """Whether the file has shrunk. Any other use of the page may then end this process with SIGBUS."""
+        """Whether the file has shrunk.
+
+        Any other use of the page may then end this process with SIGBUS.
+        """
         return self._memory.size() < SIZE
 
     def attach(self) -> None:
@@ -165,11 +183,15 @@ class StatusPage:
         self._put(_AT_UNASKED, 1)
 
     def mark_terminated(self) -> None:
-        """Record that KeepStep or a trainer has caught SIGTERM, so exit code 0 does not mean that training has finished."""
+        """Record that KeepStep or a trainer has caught SIGTERM, so exit code 0 does not mean that
+        training has finished.
+        """
         self._put(_AT_TERMINATED, 1)
 
     def mark_weights(self, step: int, is_ruined: bool) -> None:
-        """Record the newest step whose sampled weights were sound, and the first of the newest series in which they were NaN."""
+        """Record the newest step whose sampled weights were sound, and the first of the newest
+        series in which they were NaN.
+        """
         if not is_ruined:
             self._put(_AT_FINITE_STEP, step)
         elif not self.nan_since:
@@ -184,7 +206,9 @@ class StatusPage:
         return step if step > self._get(_AT_FINITE_STEP) else 0
 
     def leave_trainer(self) -> None:
-        """Record that a script without KeepStep's calls does other work than training, until the next ``attach`` or ``detach``."""
+        """Record that a script without KeepStep's calls does other work than training, until the
+        next ``attach`` or ``detach``.
+        """
         self._put(_AT_LEFT_TRAINER, 1)
 
     def detach(self) -> None:
@@ -219,11 +243,15 @@ class StatusPage:
         _TIMES.pack_into(self._memory, _AT_TIMES + (step % RING) * _TIMES.size, step, *values)
 
     def finish_step(self, step: int, at: float, phases_s: float = 0.0) -> None:
-        """Record that ``step`` ended at Unix time ``at``, with ``phases_s`` seconds in announced phases since the previous step."""
+        """Record that ``step`` ended at Unix time ``at``, with ``phases_s`` seconds in announced
+        phases since the previous step.
+        """
         before = self._get(_AT_STEP)
         _STEP.pack_into(self._memory, _AT_RING + (step % RING) * _STEP.size, step, at, phases_s)
         if before:
-            pause = at - _TIME.unpack_from(self._memory, _AT_RING + (before % RING) * _STEP.size + 8)[0]
+            pause = (
+                at - _TIME.unpack_from(self._memory, _AT_RING + (before % RING) * _STEP.size + 8)[0]
+            )
             if pause > self._get_time(_AT_LONGEST):
                 self._put_time(_AT_LONGEST, pause)
         if not self._get_time(_AT_FIRST_STEP_AT):
@@ -234,12 +262,17 @@ class StatusPage:
         """Record that the script raised an exception and is exiting."""
         self._put_time(_AT_FAILED_AT, unix_time())
 
-    def metrics(self, values: dict[str, float], nonfinite: dict[str, int] | None = None, since: int = 0) -> None:
+    def metrics(
+        self, values: dict[str, float], nonfinite: dict[str, int] | None = None, since: int = 0
+    ) -> None:
         """Publish the newest metrics. Raises ValueError if they do not fit."""
         text = _metrics_text(values, nonfinite or {})
         self._put(_AT_NONFINITE, since)
         if len(text) > _METRICS_ROOM:
-            raise ValueError(f"metrics: {len(text)} bytes as JSON, but the limit is {_METRICS_ROOM}. Pass fewer values to run.step")
+            raise ValueError(
+                f"metrics: {len(text)} bytes as JSON, but the limit is {_METRICS_ROOM}. "
+                "Pass fewer values to run.step"
+            )
         sequence = self._get(_AT_METRICS)
         self._put(_AT_METRICS, sequence + 1)  # odd while writing
         self._put(_AT_METRICS + 8, len(text))
@@ -284,9 +317,14 @@ class StatusPage:
         return self._get(_AT_PROGRESS)
 
     def read_outline(self) -> tuple[object, ...]:
-        """Return a value that stays the same while the rank only finishes batches and steps. It costs far less than ``read``."""
+        """Return a value that stays the same while the rank only finishes batches and steps.
+
+        It costs far less than ``read``.
+        """
         memory = self._memory
-        text = memory[_AT_METRICS + 16 : _AT_METRICS + 16 + min(self._get(_AT_METRICS + 8), _METRICS_ROOM)]
+        text = memory[
+            _AT_METRICS + 16 : _AT_METRICS + 16 + min(self._get(_AT_METRICS + 8), _METRICS_ROOM)
+        ]
         return (
             memory[:_AT_STEP],
             memory[_AT_LOADED_AT:_AT_LONGEST],
@@ -302,7 +340,11 @@ class StatusPage:
         times = self._read_times(step)
         metrics, nonfinite, problem = self._read_metrics()
         ring = [_STEP.unpack_from(self._memory, _AT_RING + i * _STEP.size) for i in range(RING)]
-        found = sorted(entry for entry in ring if 0 < entry[0] <= step and 0 <= entry[1] < LATEST_TIME and abs(entry[2]) < LATEST_TIME)
+        found = sorted(
+            entry
+            for entry in ring
+            if 0 < entry[0] <= step and 0 <= entry[1] < LATEST_TIME and abs(entry[2]) < LATEST_TIME
+        )
         steps = tuple((s, at) for s, at, _ in found)
         return StatusView(
             generation=self._get(_AT_GENERATION),
@@ -312,7 +354,9 @@ class StatusPage:
             step=step,
             step_at=steps[-1][1] if steps else None,
             steps=steps,
-            gaps=tuple(max(0.0, later[1] - earlier[1] - later[2]) for earlier, later in pairwise(found)),
+            gaps=tuple(
+                max(0.0, later[1] - earlier[1] - later[2]) for earlier, later in pairwise(found)
+            ),
             longest_pause=self._get_time(_AT_LONGEST),
             started_at=self._get_time(_AT_STARTED_AT),
             first_step_at=self._get_time(_AT_FIRST_STEP_AT) or None,
@@ -349,9 +393,15 @@ class StatusPage:
         return step
 
     def _read_times(self, step: int) -> StepTimes | None:
-        found, steps, seconds, data_wait, communication, *rest = _TIMES.unpack_from(self._memory, _AT_TIMES + (step % RING) * _TIMES.size)
-        data_wait, communication = (None if math.isnan(value) else value for value in (data_wait, communication))
-        valid = steps < step == found and all(0 <= (value or 0) < LATEST_TIME for value in (seconds, data_wait, communication, *rest))
+        found, steps, seconds, data_wait, communication, *rest = _TIMES.unpack_from(
+            self._memory, _AT_TIMES + (step % RING) * _TIMES.size
+        )
+        data_wait, communication = (
+            None if math.isnan(value) else value for value in (data_wait, communication)
+        )
+        valid = steps < step == found and all(
+            0 <= (value or 0) < LATEST_TIME for value in (seconds, data_wait, communication, *rest)
+        )
         return StepTimes(steps, seconds, data_wait, communication, *rest) if valid else None
 
     def _read_metrics(self) -> tuple[dict[str, float], dict[str, int], str | None]:
@@ -363,7 +413,9 @@ class StatusPage:
         if self._get(_AT_METRICS) != before:
             return {}, {}, None
         try:
-            (values, nonfinite), problems = sanitize(_METRICS, parse_json(text, "a metric"), "a metric")
+            (values, nonfinite), problems = sanitize(
+                _METRICS, parse_json(text, "a metric"), "a metric"
+            )
         except ValueError as error:
             return {}, {}, str(error)
         return values, nonfinite, next(iter(problems), None)

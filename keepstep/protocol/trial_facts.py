@@ -1,6 +1,8 @@
-"""What rank 0 of a trial or each node of ``python -m keepstep.probe`` writes into its log, and how a study reads it.
+"""What rank 0 of a trial or each node of ``python -m keepstep.probe`` writes into its log, and how
+a study reads it.
 
-The script can write anything into that log. So a value that is not a plausible number is read as unknown.
+The script can write anything into that log. So a value that is not a plausible number is read as
+unknown.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ class TrialFacts:
     global_batch: int | None = None
     """Samples per step over all ranks, including gradient accumulation."""
     state_bytes: int | None = None
-    """Bytes in one snapshot of rank 0, including what all ranks share. None if the script has no state."""
+    """Bytes in one snapshot of rank 0, including what all ranks share.
+
+    None if the script has no state.
+    """
 
 
 @dataclass(frozen=True)
@@ -37,7 +42,9 @@ class PreflightProbe:
     nodes: int | None = None
     bus_bytes_per_second: float | None = None
     """Bus bandwidth of an all-reduce, as in nccl-tests. None with one rank.
-    An all-reduce of B bytes takes about ``latency_seconds + B * 2 * (ranks - 1) / ranks / bus_bytes_per_second``."""
+    An all-reduce of B bytes takes about ``latency_seconds + B * 2 * (ranks - 1) / ranks /
+    bus_bytes_per_second``.
+    """
     latency_seconds: float | None = None
     """Median time of an all-reduce of one number. None with one rank."""
     files: int | None = None
@@ -48,7 +55,10 @@ class PreflightProbe:
     walk_complete: bool = False
     """False if time ran out. Then ``files`` and ``total_bytes`` are lower bounds."""
     read_files_per_second: float | None = None
-    """How fast one thread reads a random sample of the files. A large file counts by the part that was read. None without files."""
+    """How fast one thread reads a random sample of the files.
+
+    A large file counts by the part that was read. None without files.
+    """
     read_bytes_per_second: float | None = None
     shared_memory_free_bytes: int | None = None
     """Room for snapshots on the node that has the least. All ranks of a node share it."""
@@ -56,17 +66,26 @@ class PreflightProbe:
 
 def format_log_line(record: TrialFacts | PreflightProbe) -> str:
     """Return the log line, with its newline."""
-    return (FACTS_MARK if isinstance(record, TrialFacts) else PROBE_MARK) + json.dumps(asdict(record)) + "\n"
+    return (
+        (FACTS_MARK if isinstance(record, TrialFacts) else PROBE_MARK)
+        + json.dumps(asdict(record))
+        + "\n"
+    )
 
 
 def read_facts(log: str) -> TrialFacts:
     """Return the last facts in ``log``. Without any, every field is None."""
     record = next(_records(log, FACTS_MARK), {})
-    return TrialFacts(**{field.name: _count(record.get(field.name)) or None for field in fields(TrialFacts)})
+    return TrialFacts(
+        **{field.name: _count(record.get(field.name)) or None for field in fields(TrialFacts)}
+    )
 
 
 def read_probe(log: str) -> PreflightProbe | None:
-    """Return the last result of the probe in ``log``. Times, rates, ``ranks`` and ``nodes`` are above 0 or None."""
+    """Return the last result of the probe in ``log``.
+
+    Times, rates, ``ranks`` and ``nodes`` are above 0 or None.
+    """
     record = next(_records(log, PROBE_MARK), None)
     if record is None:
         return None
@@ -86,17 +105,29 @@ def read_probe(log: str) -> PreflightProbe | None:
 
 
 def combine_probes(logs: Mapping[tuple[int, int], str], nodes: int) -> PreflightProbe:
-    """Return the result of rank 0, with the least free memory of all ``nodes``. ``logs`` are by (generation, rank)."""
+    """Return the result of rank 0, with the least free memory of all ``nodes``.
+
+    ``logs`` are by (generation, rank).
+    """
     by_rank = {rank: probe for (_, rank), log in sorted(logs.items()) if (probe := read_probe(log))}
     # In release 0.2, rank 0 reports for all.
     reported = sum(probe.nodes or 0 for probe in by_rank.values())
-    free = (probe.shared_memory_free_bytes for probe in by_rank.values() if probe.shared_memory_free_bytes is not None)
+    free = (
+        probe.shared_memory_free_bytes
+        for probe in by_rank.values()
+        if probe.shared_memory_free_bytes is not None
+    )
     least = min(free, default=None) if reported >= nodes else None
-    return replace(by_rank.get(0, PreflightProbe()), nodes=reported or None, shared_memory_free_bytes=least)
+    return replace(
+        by_rank.get(0, PreflightProbe()), nodes=reported or None, shared_memory_free_bytes=least
+    )
 
 
 def _records(log: str, mark: str) -> Iterator[dict[str, Any]]:
-    """Yield the JSON objects that follow ``mark``, newest first. Other output, such as a progress bar, may share their line."""
+    """Yield the JSON objects that follow ``mark``, newest first.
+
+    Other output, such as a progress bar, may share their line.
+    """
     end = len(log)
     while (start := log.rfind(mark + "{", 0, end)) >= 0:
         text = log[start + len(mark) : min(end, start + LONGEST_RECORD)]
@@ -112,4 +143,8 @@ def _count(value: Any) -> int | None:
 
 
 def _positive(value: Any) -> float | None:
-    return float(value) if type(value) in (int, float) and 1 / LARGEST_NUMBER < value < LARGEST_NUMBER else None
+    return (
+        float(value)
+        if type(value) in (int, float) and 1 / LARGEST_NUMBER < value < LARGEST_NUMBER
+        else None
+    )

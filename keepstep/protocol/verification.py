@@ -1,6 +1,8 @@
-"""The files with which a resume is verified: the sketch of the step after a snapshot, and a rank's verdict on its repetition.
+"""The files with which a resume is verified: the sketch of the step after a snapshot, and a rank's
+verdict on its repetition.
 
-A sketch file is [size and checksum][header as JSON][newline][body]. Agents read the header, carry the file, and digest its samples.
+A sketch file is [size and checksum][header as JSON][newline][body]. Agents read the header, carry
+the file, and digest its samples.
 """
 
 from __future__ import annotations
@@ -42,9 +44,13 @@ class Verification(StrEnum):
 
 @dataclass(frozen=True)
 class StepVerdict:
-    """The result of verifying the resume of ``generation``. ``step``: the job's step that was compared; None if there was none.
+    """The result of verifying the resume of ``generation``.
 
-    ``detail`` is a sentence without its period. It says what was compared, which part differs first, or why there is no answer."""
+    ``step``: the job's step that was compared; None if there was none.
+
+    ``detail`` is a sentence without its period. It says what was compared, which part differs
+    first, or why there is no answer.
+    """
 
     generation: int
     verification: Verification
@@ -54,7 +60,9 @@ class StepVerdict:
 
 @dataclass(frozen=True)
 class SketchHeader:
-    """Describes the sketch of ``step``, the first one that changed the weights after the snapshot of ``base_step``."""
+    """Describes the sketch of ``step``, the first one that changed the weights after the snapshot
+    of ``base_step``.
+    """
 
     base_step: int
     step: int
@@ -83,7 +91,9 @@ def parse_sketch(data: bytes) -> SketchFile | None:
         if xxhash.xxh3_64_intdigest(content) != checksum:
             return None
         header, _, body = content.partition(b"\n")
-        return SketchFile(sanitize(SketchHeader, parse_json(header, "the sketch"), "the sketch")[0], body)
+        return SketchFile(
+            sanitize(SketchHeader, parse_json(header, "the sketch"), "the sketch")[0], body
+        )
     except (struct.error, ValueError):
         return None
 
@@ -96,9 +106,15 @@ def read_sketch(shm: Path, rank: int, slot: int) -> SketchFile | None:
 
 
 def read_sketches(shm: Path, rank: int) -> dict[int, SketchFile]:
-    """Return a rank's sketches on this node by ``base_step``. Of two for one step, that of the later generation counts."""
+    """Return a rank's sketches on this node by ``base_step``.
+
+    Of two for one step, that of the later generation counts.
+    """
     found = filter(None, (read_sketch(shm, rank, slot) for slot in range(DELIVERED_SLOT + 1)))
-    return {sketch.header.base_step: sketch for sketch in sorted(found, key=lambda sketch: sketch.header.generation)}
+    return {
+        sketch.header.base_step: sketch
+        for sketch in sorted(found, key=lambda sketch: sketch.header.generation)
+    }
 
 
 @lru_cache(maxsize=RANK_SLOTS)  # building a path takes longer than the write
@@ -108,7 +124,11 @@ def _sketch_name(shm: Path, rank: int, slot: int) -> bytes:
 
 def write_sketch(shm: Path, rank: int, slot: int, sketch: SketchFile) -> None:
     """Overwrite a slot. Raises OSError."""
-    file = os.open(_sketch_name(shm, rank, slot), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
+    file = os.open(
+        _sketch_name(shm, rank, slot),
+        os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK,
+        0o666,
+    )
     try:
         os.pwrite(file, sketch.pack(), 0)
     finally:

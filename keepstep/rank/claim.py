@@ -1,7 +1,8 @@
 """Makes sure that only one process at a time saves and restores a rank's state.
 
-``mp.spawn``, Lightning with several devices, and a torchrun with another size than the job's start their own processes. Each one inherits
-the rank number that KeepStep set, so they train without snapshots. A single process is fine: the job's command may be a shell script.
+``mp.spawn``, Lightning with several devices, and a torchrun with another size than the job's start
+their own processes. Each one inherits the rank number that KeepStep set, so they train without
+snapshots. A single process is fine: the job's command may be a shell script.
 """
 
 from __future__ import annotations
@@ -26,15 +27,21 @@ from keepstep.system.process_tree import list_descendants
 
 
 class NestedLauncher(Exception):
-    """The processes that a rank has started cannot run as they are. The message says what to change."""
+    """The processes that a rank has started cannot run as they are.
+
+    The message says what to change.
+    """
 
 
 _SECOND_PROCESS = (  # an incident shows 300 characters
-    "this is the second process for rank {}, but a rank has only one saved state. Run one training at a time, "
-    "or one per rank with resources.processes_per_node. To train without snapshots, set KEEPSTEP_CALLBACKS=0 and remove KeepStep's calls"
+    "this is the second process for rank {}, but a rank has only one saved state. "
+    "Run one training at a time, or one per rank with resources.processes_per_node. "
+    "To train without snapshots, set KEEPSTEP_CALLBACKS=0 and remove KeepStep's calls"
 )
 RIVAL = ProtectionReport(
-    ProtectionLevel.NONE, "Several trainings run at the same time, and only one gets snapshots", "Run them in turn, or use a sweep"
+    ProtectionLevel.NONE,
+    "Several trainings run at the same time, and only one gets snapshots",
+    "Run them in turn, or use a sweep",
 )
 # locks. Each has one byte per generation in the claim file.
 _RANK, _UNASKED, _FIRST_COMMAND = range(3)
@@ -45,7 +52,10 @@ _has_started = False
 
 
 def claim_rank(environment: RankConfig) -> ProtectionReport | None:
-    """Claim the rank for this process, or return why it is not that rank. Raises NestedLauncher if another script has a claim."""
+    """Claim the rank for this process, or return why it is not that rank.
+
+    Raises NestedLauncher if another script has a claim.
+    """
     global _has_started, _holder
     if environment.shm is None:
         return None
@@ -79,7 +89,11 @@ def holds_claim() -> bool:
 
 def is_worker() -> bool:
     """Whether this is a worker of multiprocessing that trains by itself, without a claim."""
-    return multiprocessing.parent_process() is not None and not holds_claim() and _process_group() is None
+    return (
+        multiprocessing.parent_process() is not None
+        and not holds_claim()
+        and _process_group() is None
+    )
 
 
 def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
@@ -93,23 +107,41 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
         return None
     # After a restart, another worker could get its state.
     if multiprocessing.parent_process() is not None:
-        return ProtectionReport(ProtectionLevel.NONE, "This training runs in a worker of multiprocessing", "Train in the main process")
+        return ProtectionReport(
+            ProtectionLevel.NONE,
+            "This training runs in a worker of multiprocessing",
+            "Train in the main process",
+        )
     with (
         contextlib.suppress(OSError),
-        contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))) as page,
+        contextlib.closing(
+            StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
+        ) as page,
     ):
         if os.getpid() in list_descendants(page.read().thread):
-            return ProtectionReport(ProtectionLevel.NONE, "Another training has started this process", "Train in the main process")
+            return ProtectionReport(
+                ProtectionLevel.NONE,
+                "Another training has started this process",
+                "Train in the main process",
+            )
     return None
 
 
 def refuse_launcher(environment: RankConfig, message: str) -> NoReturn:
-    """Raise NestedLauncher. Also report it to the agent, because the programs in between may hide it or wait for their other processes."""
+    """Raise NestedLauncher.
+
+    Also report it to the agent, because the programs in between may hide it or wait for their other
+    processes.
+    """
     assert environment.shm is not None
     with contextlib.suppress(OSError, ValueError):
-        status_page = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
+        status_page = StatusPage.open(
+            NodeFiles(environment.shm).status_page(environment.place.rank)
+        )
         if status_page.read().failed_at is None:
-            report = ErrorReport(NestedLauncher.__name__, message, message, os.path.basename(sys.argv[0]))
+            report = ErrorReport(
+                NestedLauncher.__name__, message, message, os.path.basename(sys.argv[0])
+            )
             write_error(NodeFiles(environment.shm).error(environment.place.rank), report)
             status_page.failed()
     raise NestedLauncher(message)
@@ -121,13 +153,19 @@ def has_joined() -> bool:
     return _has_started or _process_group() is not None or bool(jax_has)
 
 
-def find_rank_mismatch(place: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None) -> ProtectionReport | None:
-    """Return a report if this process believes to have another rank than KeepStep gave it, else None.
+def find_rank_mismatch(
+    place: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None
+) -> ProtectionReport | None:
+    """Return a report if this process believes to have another rank than KeepStep gave it, else
+    None.
 
-    ``group`` is the (rank, world size) of a process group that the script has already joined. LOCAL_RANK alone proves nothing, because a
-    script may set it itself.
+    ``group`` is the (rank, world size) of a process group that the script has already joined.
+    LOCAL_RANK alone proves nothing, because a script may set it itself.
     """
-    rank, world_size = group or (_number(env, "RANK", place.rank), _number(env, "WORLD_SIZE", place.world_size))
+    rank, world_size = group or (
+        _number(env, "RANK", place.rank),
+        _number(env, "WORLD_SIZE", place.world_size),
+    )
     per_node = _number(env, "LOCAL_WORLD_SIZE", place.local_world_size)
     if (rank, world_size, per_node) == (place.rank, place.world_size, place.local_world_size):
         return None
@@ -137,7 +175,11 @@ def find_rank_mismatch(place: RankPosition, env: Mapping[str, str], group: tuple
     remedy = f"Set resources.processes_per_node to {per_node}"
     if multiprocessing.parent_process() is not None:
         remedy += ", and call your training function directly"
-    return ProtectionReport(ProtectionLevel.NONE, f"The job has {ranks}, but its command starts its own group of {world_size}", remedy)
+    return ProtectionReport(
+        ProtectionLevel.NONE,
+        f"The job has {ranks}, but its command starts its own group of {world_size}",
+        remedy,
+    )
 
 
 def _process_group() -> tuple[int, int] | None:
@@ -153,7 +195,10 @@ def _number(env: Mapping[str, str], name: str, default: int) -> int:
 
 
 def _lock(environment: RankConfig, number: int, is_shared: bool = False) -> bool:
-    """Return False if another running process of this rank and generation has that lock. It ends with the process."""
+    """Return False if another running process of this rank and generation has that lock.
+
+    It ends with the process.
+    """
     import fcntl  # Windows lacks it, and only jobs get here
 
     assert environment.shm is not None

@@ -1,6 +1,7 @@
-"""Decides which of a rank's concurrent trainings gets snapshots. A rank has one saved state, so the others step down: its rivals.
+"""Decides which of a rank's concurrent trainings gets snapshots.
 
-At first, the fastest process wins. After a restart, the one that has saved the state wins, however late it comes.
+A rank has one saved state, so the others step down: its rivals. At first, the fastest process wins.
+After a restart, the one that has saved the state wins, however late it comes.
 """
 
 from __future__ import annotations
@@ -19,14 +20,19 @@ from keepstep.state.tree import StateError
 from keepstep.system.process_tree import list_descendants
 
 POLL_S = 0.1
-AMBIGUOUS = "A restart could not tell its checkpoints from those of another process with the same command"
+AMBIGUOUS = (
+    "A restart could not tell its checkpoints from those of another process with the same command"
+)
 # Kinds of marks. Twins are concurrent processes whose commands have the same key.
 _RIVAL = "rival"
 _TWIN = "twin"
 
 
 def claim_for_trainer(environment: RankConfig) -> bool:
-    """Claim the rank, or return False if this process is a rival. A process with a saved state waits for its turn."""
+    """Claim the rank, or return False if this process is a rival.
+
+    A process with a saved state waits for its turn.
+    """
     if environment.shm is None or holds_claim():
         return True
     key = find_caller().key
@@ -34,7 +40,9 @@ def claim_for_trainer(environment: RankConfig) -> bool:
         _leave_mark(_TWIN, key.command)
     if _wait_with_state(environment, key):
         return True
-    is_reserved = bool(_read_pending(environment)) and (has_secondary_trainings() or _runs_beside_same_program())
+    is_reserved = bool(_read_pending(environment)) and (
+        has_secondary_trainings() or _runs_beside_same_program()
+    )
     if is_reserved or is_secondary_training() or not claim_unasked(environment):
         mark_secondary_training()
         return False
@@ -48,14 +56,20 @@ def _wait_with_state(environment: RankConfig, key: StageKey) -> bool:
         if claim_unasked(environment):
             return True
         if not is_announced:
-            print("keepstep: This training has a saved state, so it waits for the other one of its rank", flush=True)
+            print(
+                "keepstep: This training has a saved state, so it waits for the other one of its "
+                "rank",
+                flush=True,
+            )
             is_announced = True
         time.sleep(POLL_S)
     return False
 
 
 def _is_own(key: StageKey, saved: StageKey) -> bool:
-    return key.command == saved.command and (key.details == saved.details or not _has_mark(_TWIN, key.command))
+    return key.command == saved.command and (
+        key.details == saved.details or not _has_mark(_TWIN, key.command)
+    )
 
 
 def _read_pending(environment: RankConfig) -> list[StageKey]:
@@ -68,15 +82,25 @@ def _read_pending(environment: RankConfig) -> list[StageKey]:
 
 
 def _runs_beside_same_program() -> bool:
-    """Whether the rank runs this program in another process too. Marks are missing in a retry, and after an early failure."""
+    """Whether the rank runs this program in another process too.
+
+    Marks are missing in a retry, and after an early failure.
+    """
     own = os.getpid()
     below = list_descendants(os.getpid())
-    others = (pid for pid in list_descendants(os.getsid(0)) if pid != own and pid not in below and own not in list_descendants(pid))
+    others = (
+        pid
+        for pid in list_descendants(os.getsid(0))
+        if pid != own and pid not in below and own not in list_descendants(pid)
+    )
     return read_program(own) in map(read_program, others)
 
 
 def mark_secondary_training() -> None:
-    """Keep this command without snapshots for the rest of the job. It may have its own checkpoints from now on."""
+    """Keep this command without snapshots for the rest of the job.
+
+    It may have its own checkpoints from now on.
+    """
     _leave_mark(_RIVAL, find_caller().key.command)
 
 
@@ -85,7 +109,11 @@ def has_secondary_trainings() -> bool:
 
 
 def is_secondary_training() -> bool:
-    return not holds_claim() and has_secondary_trainings() and _has_mark(_RIVAL, find_caller().key.command)
+    return (
+        not holds_claim()
+        and has_secondary_trainings()
+        and _has_mark(_RIVAL, find_caller().key.command)
+    )
 
 
 def has_twin() -> bool:
@@ -94,7 +122,11 @@ def has_twin() -> bool:
 
 
 def find_records_folder() -> Path | None:
-    """Return the folder in which trainings without snapshots leave word for later starts of this job. None outside of a job."""
+    """Return the folder in which trainings without snapshots leave word for later starts of this
+    job.
+
+    None outside of a job.
+    """
     root = os.environ.get("KEEPSTEP_CHECKPOINT_DIR") or os.environ.get("KEEPSTEP_SHM")
     return Path(root, f".stepped-down-{os.environ.get('KEEPSTEP_JOB_ID', '')}") if root else None
 

@@ -1,6 +1,8 @@
-"""What stands behind a ``Run``: it begins and ends stages, pauses, and saves the last step when the script ends.
+"""What stands behind a ``Run``: it begins and ends stages, pauses, and saves the last step when the
+script ends.
 
-Scripts never see it. The callbacks for Keras, Lightning and Transformers reach it as ``run._session``.
+Scripts never see it. The callbacks for Keras, Lightning and Transformers reach it as
+``run._session``.
 """
 
 from __future__ import annotations
@@ -13,7 +15,13 @@ from functools import partial
 from typing import Any
 
 from keepstep.common.network.agreement import RankAgreement
-from keepstep.common.protection_reports import COUNTING, FOLLOWS_STEP_DOWN, publish_protection, require_protection, withdraw_protection
+from keepstep.common.protection_reports import (
+    COUNTING,
+    FOLLOWS_STEP_DOWN,
+    publish_protection,
+    require_protection,
+    withdraw_protection,
+)
 from keepstep.common.tracker_flush import FLUSHERS, flush_trackers
 from keepstep.compat import call_after_fork
 from keepstep.frameworks.base import FrameworkAdapter
@@ -35,7 +43,10 @@ from keepstep.snapshot.writing.admission import NoRoomForSnapshots
 from keepstep.state.stage_hyperparameters import HyperparameterHashes
 from keepstep.state.tree import CAPTURE_ERRORS, StateError, StateUnavailable
 
-END_NOT_SAVED = "KeepStep cannot save the trainer's last step {step} ({error}). A restart repeats the steps since its newest snapshot"
+END_NOT_SAVED = (
+    "KeepStep cannot save the trainer's last step {step} ({error}). "
+    "A restart repeats the steps since its newest snapshot"
+)
 
 
 class RankSession:
@@ -48,12 +59,23 @@ class RankSession:
         self.reporter = reporter = RankReporter(environment)
         self.warn = reporter.warn
         started_at = reporter.earlier.started_at if reporter.earlier else 0.0
-        self.stages = StageSequence.take_over_or_exit(environment, started_at, framework.store, self.warn)
-        self.agreement = RankAgreement(framework.store, place.rank, place.world_size, f"{environment.store_secret}/{place.generation}")
-        self.stop = StopHandler(self.agreement, is_alone=place.world_size == 1 or framework.store is None)
+        self.stages = StageSequence.take_over_or_exit(
+            environment, started_at, framework.store, self.warn
+        )
+        self.agreement = RankAgreement(
+            framework.store,
+            place.rank,
+            place.world_size,
+            f"{environment.store_secret}/{place.generation}",
+        )
+        self.stop = StopHandler(
+            self.agreement, is_alone=place.world_size == 1 or framework.store is None
+        )
         # A trainer's callback has started it, and the script has not called keepstep.start.
         self.is_unasked = False
-        self._failed = self._has_ended_stage = self._has_left_trainer = self._expects_plain_loop = False
+        self._failed = self._has_ended_stage = self._has_left_trainer = self._expects_plain_loop = (
+            False
+        )
         self._new_stage(self.stages.job_steps)
         reporter.begin(framework, self.stages.job_steps, lambda: self.stage.parts)
 
@@ -61,10 +83,15 @@ class RankSession:
 
     def _new_stage(self, job_steps: int) -> None:
         self.stage = TrainingStage(self.framework, self.stages, self.reporter, job_steps)
-        self.snapshots = StageSnapshotter(self.environment, self.framework, self.stages, self.stage, self.agreement, self.reporter)
+        self.snapshots = StageSnapshotter(
+            self.environment, self.framework, self.stages, self.stage, self.agreement, self.reporter
+        )
 
     def begin_stage(self, parts: dict[str, Any], elastic: bool) -> str:
-        """End the current stage, and restore the next one into ``parts``. Return the ``Source`` of its state. Raises StateError."""
+        """End the current stage, and restore the next one into ``parts``.
+
+        Return the ``Source`` of its state. Raises StateError.
+        """
         self.end_stage()
         self.take_script()
         stage = self.stage
@@ -74,12 +101,18 @@ class RankSession:
             saved = stage.load(parts, elastic, environment.place.rank)
             if environment.shm:
                 self.snapshots.open_writer(is_resumed=saved is not None)
-                self.snapshots.is_optional = self.is_unasked and not (environment.restore or environment.trial or self.stages.has_others)
+                self.snapshots.is_optional = self.is_unasked and not (
+                    environment.restore or environment.trial or self.stages.has_others
+                )
                 stage.watch_script(environment.place.world_size)
                 self.snapshots.verifier.begin(saved.own if saved else None)
                 if saved:
                     self.snapshots.resume(saved.own)
-        if self.reporter.status_page and stage.elastic and (problem := find_indivisible_part(stage.parts)):
+        if (
+            self.reporter.status_page
+            and stage.elastic
+            and (problem := find_indivisible_part(stage.parts))
+        ):
             self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
             stage.elastic = False
         if self.reporter.status_page and stage.elastic and (problem := self.framework.fixed_size()):
@@ -94,7 +127,10 @@ class RankSession:
         return environment.restore.source if saved and environment.restore else Source.NONE
 
     def first_step(self) -> None:
-        """Note that the stage trains in this process. Raises StateError if the script has skipped ``run.restore``."""
+        """Note that the stage trains in this process.
+
+        Raises StateError if the script has skipped ``run.restore``.
+        """
         stage = self.stage
         self.take_script()
         # Their restored state is about to be freed.
@@ -104,14 +140,20 @@ class RankSession:
         if stage.restored:
             self.reporter.restored(stage.elastic)
         elif self._has_ended_stage:
-            raise StateError("run.step: keepstep.start() has ended the stage, so call run.restore next. Within a stage, keep using `run`")
+            raise StateError(
+                "run.step: keepstep.start() has ended the stage, so call run.restore next. "
+                "Within a stage, keep using `run`"
+            )
         else:  # training starts from scratch
             require_protection(NEVER_RESTORES)
             stage.steps_elsewhere = stage.job_steps
         stage.check_loops(self.environment.place.generation)
 
     def release_staged(self) -> None:
-        """Free the restored checkpoint after the first step. If a trainer cannot save that step, raise: the next stage needs it."""
+        """Free the restored checkpoint after the first step.
+
+        If a trainer cannot save that step, raise: the next stage needs it.
+        """
         shm = self.environment.shm
         restore = self.environment.restore
         if not (shm and restore and restore.staged):
@@ -122,7 +164,10 @@ class RankSession:
         release_checkpoints(shm)
 
     def end_stage(self) -> None:
-        """End the current stage, if there is one. ``keepstep.start`` and ``run.restore`` call it."""
+        """End the current stage, if there is one.
+
+        ``keepstep.start`` and ``run.restore`` call it.
+        """
         self.reporter.settle_metrics()
         if self._expects_plain_loop:  # the next stage may make an update to create its state
             self._expects_plain_loop = False
@@ -141,7 +186,9 @@ class RankSession:
         self.reporter.set_phase(RankPhase.START)
 
     def release_script(self) -> None:
-        """Let the script train as if it had never called ``keepstep.start``, until it restores or reports a step."""
+        """Let the script train as if it had never called ``keepstep.start``, until it restores or
+        reports a step.
+        """
         self.end_stage()
         if self.stop.requested:
             raise SystemExit(0)
@@ -152,7 +199,9 @@ class RankSession:
             counting.count_steps()
 
     def release_parts(self) -> None:
-        """End the stage of a trainer that has finished, so that the script can free its model and optimizer."""
+        """End the stage of a trainer that has finished, so that the script can free its model and
+        optimizer.
+        """
         if self.stage.stepped and self.snapshots.writer is not None:
             self.snapshots.wait_for_copy()
             self.snapshots.pin_newest()
@@ -173,14 +222,24 @@ class RankSession:
             self.expect_plain_loop()
 
     def expect_plain_loop(self) -> None:
-        """Step down if an optimizer trains between the stage that has just finished and the next one."""
+        """Step down if an optimizer trains between the stage that has just finished and the next
+        one.
+        """
         counting = sys.modules.get(COUNTING)
-        if counting and self.reporter.status_page and self.stop.is_watched and (self.stage.restored or self._has_ended_stage):
+        if (
+            counting
+            and self.reporter.status_page
+            and self.stop.is_watched
+            and (self.stage.restored or self._has_ended_stage)
+        ):
             self._expects_plain_loop = True
             counting.count_steps(partial(self._notice_update, self.stage.job_steps, set()))
 
     def _notice_update(self, last_step: int, updated: set[int], optimizer: object) -> None:
-        """Raises ProtectionTooLow. ``updated``: ids of the optimizers that have made an update since ``last_step``."""
+        """Raises ProtectionTooLow.
+
+        ``updated``: ids of the optimizers that have made an update since ``last_step``.
+        """
         # A fork, or the script continues the stage.
         if self.reporter.status_page is None or self.stage.job_steps != last_step:
             return
@@ -206,8 +265,13 @@ class RankSession:
             counting.stop_counting()
 
     def may_abandon_stage(self, error: Exception) -> bool:
-        """Return whether training may go on after ``error``. It may not if it has failed to load its saved state."""
-        if isinstance(error, StateUnavailable) or (isinstance(error, NoRoomForSnapshots) and not self.is_unasked):
+        """Return whether training may go on after ``error``.
+
+        It may not if it has failed to load its saved state.
+        """
+        if isinstance(error, StateUnavailable) or (
+            isinstance(error, NoRoomForSnapshots) and not self.is_unasked
+        ):
             return False
         # A study must show the error.
         if self.environment.trial and (self.environment.restore or self.snapshots.newest_step):
@@ -215,7 +279,10 @@ class RankSession:
         return self.stage.restored or not self.stages.restored_steps
 
     def abandon_stage(self) -> int:
-        """End a stage whose state cannot be saved. Its newest snapshot stays. Return the stage's steps in that one, or 0."""
+        """End a stage whose state cannot be saved.
+
+        Its newest snapshot stays. Return the stage's steps in that one, or 0.
+        """
         stage = self.stage
         stages = self.stages
         self.snapshots.wait_for_copy()
@@ -233,7 +300,9 @@ class RankSession:
         if self.stop.requested and self.reporter.status_page:
             self.reporter.status_page.mark_terminated()
         agreed = self._close_writer()
-        if self.snapshots.is_guarded and (abandonment := self.agreement.abandonment(self.stages.begun)):
+        if self.snapshots.is_guarded and (
+            abandonment := self.agreement.abandonment(self.stages.begun)
+        ):
             # Another rank has, after the last snapshot of this one.
             self.stages.abandon(*abandonment, agreed)
             return
@@ -254,7 +323,10 @@ class RankSession:
     # -- the last step
 
     def pause(self, requested_step: int) -> None:
-        """Take a snapshot and wait until KeepStep ends this process to move the job. Continue only if the job is being stopped."""
+        """Take a snapshot and wait until KeepStep ends this process to move the job.
+
+        Continue only if the job is being stopped.
+        """
         stage = self.stage
         writer = self.snapshots.writer
         if self.stop.requested or stage.delays_snapshot:
@@ -263,7 +335,10 @@ class RankSession:
             self.snapshots.wait_for_copy()
             # Gradients of an open accumulation window cannot be divided among another number of
             # ranks.
-            if self.framework.capture(stage.parts)[1].window and stage.job_steps < requested_step + LONGEST_WINDOW:
+            if (
+                self.framework.capture(stage.parts)[1].window
+                and stage.job_steps < requested_step + LONGEST_WINDOW
+            ):
                 return
             if writer.newest < stage.job_steps:
                 self.snapshots.take(pin=True)
@@ -276,13 +351,21 @@ class RankSession:
             self.stop.wait_for_request()
 
     def save_last_step(self, is_regular: bool = True) -> None:
-        """Take a snapshot of the last step now, unless the next step has begun. ``is_regular``: no other code has run since that step."""
+        """Take a snapshot of the last step now, unless the next step has begun.
+
+        ``is_regular``: no other code has run since that step.
+        """
         stage = self.stage
         writer = self.snapshots.writer
         self.snapshots.wait_for_copy()
         if stage.delays_snapshot and (is_regular or self.stop.requested):
             return
-        if writer is not None and writer.newest < stage.job_steps and not self.stages.is_replayed and self._between_steps():
+        if (
+            writer is not None
+            and writer.newest < stage.job_steps
+            and not self.stages.is_replayed
+            and self._between_steps()
+        ):
             with self.reporter.phase(RankPhase.SAVE):
                 self._take_last(is_regular)
 
@@ -292,19 +375,27 @@ class RankSession:
         except (*CAPTURE_ERRORS, PatchMismatch) as error:
             if not self.snapshots.is_guarded:
                 raise
-            self.warn(EventReason.SNAPSHOTS_DEGRADED, f"end {self.stages.number}", END_NOT_SAVED.format(step=self.stage.steps, error=error))
+            self.warn(
+                EventReason.SNAPSHOTS_DEGRADED,
+                f"end {self.stages.number}",
+                END_NOT_SAVED.format(step=self.stage.steps, error=error),
+            )
 
     def _between_steps(self) -> bool:
         """Whether the state is still that of the last finished step, as far as we can tell.
 
-        After SIGTERM we trust only a script that saw ``should_stop``: any other may have ended in the middle of a step.
+        After SIGTERM we trust only a script that saw ``should_stop``: any other may have ended in
+        the middle of a step.
         """
         return (self.stop.seen or not self.stop.requested) and not self.stage.next_step_has_begun()
 
     # -- the end of the script
 
     def finish(self) -> None:
-        """Save the last step for the final checkpoint. Runs at exit, and does nothing the second time."""
+        """Save the last step for the final checkpoint.
+
+        Runs at exit, and does nothing the second time.
+        """
         if self.reporter.tracer:
             self.reporter.tracer.stop()
         if self._failed:
@@ -312,7 +403,11 @@ class RankSession:
                 # NaN in the last steps decides where a restart resumes.
                 self.reporter.metrics.salvage()
             self.snapshots.background.close()
-            if self.stages.is_automatic and self.stage.restored and self.environment.place.world_size == 1:
+            if (
+                self.stages.is_automatic
+                and self.stage.restored
+                and self.environment.place.world_size == 1
+            ):
                 self._leave_failed_trial()
             return
         self.reporter.settle_metrics()
@@ -333,7 +428,11 @@ class RankSession:
             return
         newest = self.snapshots.writer.newest
         self.stages.note_failure()
-        self.stages.abandon(self.stage.job_steps, newest if newest > self.stages.job_steps else 0, self._close_writer())
+        self.stages.abandon(
+            self.stage.job_steps,
+            newest if newest > self.stages.job_steps else 0,
+            self._close_writer(),
+        )
         if self.reporter.status_page:
             self.reporter.status_page.leave_trainer()
 
@@ -342,7 +441,10 @@ class RankSession:
         self._failed = True
 
     def install_handlers(self) -> None:
-        """Install handlers for SIGTERM, uncaught exceptions and exit. They act in this process only, not in its forks."""
+        """Install handlers for SIGTERM, uncaught exceptions and exit.
+
+        They act in this process only, not in its forks.
+        """
         atexit.register(self.finish)
         hook = sys.excepthook
 
@@ -356,7 +458,10 @@ class RankSession:
         call_after_fork(self._forget_in_child)
 
     def _prepare_termination(self) -> bool:
-        """Return whether SIGTERM ends the process, because no loop would see the request. It may interrupt anything, so save nothing."""
+        """Return whether SIGTERM ends the process, because no loop would see the request.
+
+        It may interrupt anything, so save nothing.
+        """
         if not self.stop.is_watched:
             return True
         if not (self.is_unasked and self._has_left_trainer):

@@ -28,16 +28,18 @@ if TYPE_CHECKING:
     from keepstep.rank.session import RankSession
     from keepstep.rank.stages.sequence import StageSequence
 STATE_IGNORED = (
-    "KeepStep has saved step {step}, but this training would ignore that state and start over. {reason}. "
-    "Use the script and the libraries that saved the state, or submit a new job"
+    "KeepStep has saved step {step}, but this training would ignore that state and start over. "
+    "{reason}. Use the script and the libraries that saved the state, or submit a new job"
 )
 
 
 def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
-    """Announce that the training that is about to begin runs without snapshots. That lasts until the next ``run.restore``.
+    """Announce that the training that is about to begin runs without snapshots.
 
-    Raises ProtectionTooLow, and StateError if the training would ignore a state that KeepStep has saved. One that
-    ``has_abandoned`` its snapshots ignores none."""
+    That lasts until the next ``run.restore``. Raises ProtectionTooLow, and StateError if the
+    training would ignore a state that KeepStep has saved. One that ``has_abandoned`` its snapshots
+    ignores none.
+    """
     environment = read_environment()
     session = _find_session()
     if session is None and _mark_if_beside(environment):
@@ -57,7 +59,10 @@ def _print_unless_repeated(text: str) -> None:
 
 
 def step_aside(report: ProtectionReport) -> None:
-    """Like ``step_down``, for a training beside which another one may take snapshots. Raises ProtectionTooLow."""
+    """Like ``step_down``, for a training beside which another one may take snapshots.
+
+    Raises ProtectionTooLow.
+    """
     from keepstep.rank.concurrent_trainings import mark_secondary_training
 
     environment = read_environment()
@@ -72,7 +77,13 @@ def step_aside(report: ProtectionReport) -> None:
     # The coordinator sees only the other training.
     if report.level is ProtectionLevel.NONE and environment.restore:
         text = f"A training got no saved state, so it may have started over. {report.text}"
-        leave_note(environment.shm, environment.place.rank, EventReason.STARTED_OVER, str(environment.place.generation), text)
+        leave_note(
+            environment.shm,
+            environment.place.rank,
+            EventReason.STARTED_OVER,
+            str(environment.place.generation),
+            text,
+        )
     print(f"keepstep: Protection: {report.level}. {report.text}", file=sys.stderr, flush=True)
 
 
@@ -99,7 +110,10 @@ def _read_status(environment: RankConfig) -> StatusView:
 
 
 def leave_trainer() -> None:
-    """Call it when ``fit`` or ``train`` has returned. A script without KeepStep's calls may then be silent for any time."""
+    """Call it when ``fit`` or ``train`` has returned.
+
+    A script without KeepStep's calls may then be silent for any time.
+    """
     stepped_aside.discard(threading.get_native_id())
     session = _find_session()
     if session:
@@ -114,7 +128,10 @@ def leave_trainer() -> None:
 def note_termination() -> None:
     """Call it if a trainer's own handler has caught SIGTERM. See ``StatusPage.mark_terminated``."""
     if os.environ.get("KEEPSTEP_SHM"):
-        with contextlib.suppress(OSError, ValueError), open_status_page(read_environment()) as status_page:
+        with (
+            contextlib.suppress(OSError, ValueError),
+            open_status_page(read_environment()) as status_page,
+        ):
             status_page.mark_terminated()
 
 
@@ -135,7 +152,9 @@ def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_aband
     with open_status_page(environment) as status_page:
         status = status_page.read()
         if environment.restore and not (status.restored_at or has_abandoned) and _is_state_due():
-            raise StateError(STATE_IGNORED.format(step=environment.restore.step, reason=report.reason))
+            raise StateError(
+                STATE_IGNORED.format(step=environment.restore.step, reason=report.reason)
+            )
         publish_protection(environment, report)
         status_page.detach()
 
@@ -146,7 +165,9 @@ def _find_session() -> RankSession | None:
 
 
 def open_stages() -> StageSequence:
-    """End the current stage, and return this rank's stages, also if the process has not joined the job."""
+    """End the current stage, and return this rank's stages, also if the process has not joined the
+    job.
+    """
     # Most scripts that step down never need it.
     from keepstep.rank.stages.sequence import StageSequence
 
@@ -155,10 +176,14 @@ def open_stages() -> StageSequence:
         session.end_stage()
         return session.stages
     environment = read_environment()
-    return StageSequence.take_over_or_exit(environment, _read_status(environment).started_at, None, lambda *_: None)
+    return StageSequence.take_over_or_exit(
+        environment, _read_status(environment).started_at, None, lambda *_: None
+    )
 
 
 def _is_state_due() -> bool:
-    """Return whether the saved state belongs to the training that begins now, and not to a later or a finished one."""
+    """Return whether the saved state belongs to the training that begins now, and not to a later or
+    a finished one.
+    """
     stages = open_stages().read_unfinished()
     return bool(stages) and FOLLOWS_STEP_DOWN not in stages[0].own.attached

@@ -12,7 +12,9 @@ from keepstep.common.network.agreement import RankAgreement
 
 
 class StopHandler:
-    """``is_alone``: this rank cannot agree with any other, so it stops as soon as it is asked to."""
+    """``is_alone``: this rank cannot agree with any other, so it stops as soon as it is
+    asked to.
+    """
 
     def __init__(self, agreement: RankAgreement, is_alone: bool) -> None:
         self._agreement = agreement
@@ -23,8 +25,13 @@ class StopHandler:
         self.seen = False  # ``run.should_stop`` returned True
 
     def is_due(self, job_steps: int) -> bool:
-        """Tell the script whether to leave its loop after this step. Call it only once a stop was requested."""
-        self.seen = self._is_alone or (self._agreement.stop_at is not None and job_steps >= self._agreement.stop_at)
+        """Tell the script whether to leave its loop after this step.
+
+        Call it only once a stop was requested.
+        """
+        self.seen = self._is_alone or (
+            self._agreement.stop_at is not None and job_steps >= self._agreement.stop_at
+        )
         return self.seen
 
     def wait_for_request(self) -> None:
@@ -34,7 +41,9 @@ class StopHandler:
     def handle_sigterm(self, prepare_termination: Callable[[], bool]) -> None:
         """Install the handler in front of the script's own. Call it in the main thread.
 
-        Without another handler, the signal ends the process if ``prepare_termination`` returns True."""
+        Without another handler, the signal ends the process if ``prepare_termination`` returns
+        True.
+        """
         previous = signal.getsignal(signal.SIGTERM)
         if previous is signal.SIG_IGN:
             return

@@ -1,12 +1,44 @@
 """What the server answers: dictionaries with the names and types of the REST API.
 
-The server uses these types too, and their docstrings become its OpenAPI document. Times are ISO 8601 in UTC with Z.
-Fields may be added, but never renamed or removed. On Python 3.11, pydantic accepts only the ``TypedDict`` of typing_extensions.
+The server uses these types too, and their docstrings become its OpenAPI document. Times are ISO
+8601 in UTC with Z. Fields may be added, but never renamed or removed. On Python 3.11, pydantic
+accepts only the ``TypedDict`` of typing_extensions.
 """
 
-from keepstep.schemas.accounts import AuditEntry, ChangedUser, NewToken, NewUser, Preemption, Project, Token, User, UserRole
-from keepstep.schemas.costs import AttemptTotals, Idle, IdleDay, IdleReport, Ledger, Totals, UsageGroup, UsageReport, Verdict
-from keepstep.schemas.history import Checkpoint, File, Incident, IncidentCost, LogLine, LogSearch, Metric, MetricPoint, Profile, Source
+from keepstep.schemas.accounts import (
+    AuditEntry,
+    ChangedUser,
+    NewToken,
+    NewUser,
+    Preemption,
+    Project,
+    Token,
+    User,
+    UserRole,
+)
+from keepstep.schemas.costs import (
+    AttemptTotals,
+    Idle,
+    IdleDay,
+    IdleReport,
+    Ledger,
+    Totals,
+    UsageGroup,
+    UsageReport,
+    Verdict,
+)
+from keepstep.schemas.history import (
+    Checkpoint,
+    File,
+    Incident,
+    IncidentCost,
+    LogLine,
+    LogSearch,
+    Metric,
+    MetricPoint,
+    Profile,
+    Source,
+)
 from keepstep.schemas.jobs import (
     Attempt,
     AttemptState,

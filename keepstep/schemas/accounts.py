@@ -43,7 +43,9 @@ class ChangedUser(User):
     """A user who was just changed."""
 
     warning: str
-    """What their jobs can do beyond their role, or why these cannot run. Empty if their jobs are kept apart."""
+    """What their jobs can do beyond their role, or why these cannot run. Empty if their jobs are
+    kept apart.
+    """
 
 
 class NewUser(ChangedUser):
@@ -60,19 +62,27 @@ class Project(TypedDict):
 
     name: str
     quota: dict[str, int]
-    """Guaranteed GPUs by type. `any` covers all types without an entry. Empty if the project has no quota."""
+    """Guaranteed GPUs by type. `any` covers all types without an entry. Empty if the project has no
+    quota.
+    """
     limit: int | None
     """The most GPUs at a time, including borrowed ones. null if there is no limit."""
     max_cost: float | None
-    """The most that its jobs may cost in a month. null if it has no limit, or you are not in the project."""
+    """The most that its jobs may cost in a month. null if it has no limit, or you are not in the
+    project.
+    """
     weight: float
     """Its share of idle GPUs, relative to other projects that borrow."""
     paths: list[str]
-    """The only folders and buckets that its jobs may name. Empty if there is no such list, or if you may not view the project's jobs."""
+    """The only folders and buckets that its jobs may name. Empty if there is no such list, or if
+    you may not view the project's jobs.
+    """
     unix_user: str | None
     """The Unix user that an admin has chosen for its jobs. It overrides `uid`."""
     uid: int | None
-    """The user and group id of its jobs, if KeepStep runs as root. null until someone other than an admin may submit there."""
+    """The user and group id of its jobs, if KeepStep runs as root. null until someone other than an
+    admin may submit there.
+    """
     used: dict[str, int]
     """GPUs that its jobs hold, by the entry of `quota` that they count against."""
     borrowed: int
@@ -116,4 +126,6 @@ class AuditEntry(TypedDict):
     token_id: str
     """Empty for the server's own token."""
     status: int | None
-    """The HTTP status of the answer. null for automatic changes, and if no answer was sent. Then the change may have happened."""
+    """The HTTP status of the answer. null for automatic changes, and if no answer was sent. Then
+    the change may have happened.
+    """

@@ -27,9 +27,10 @@ class Totals(TypedDict):
     held_seconds: float
     """How long nodes were held, regardless of their number."""
     buckets: dict[str, float]
-    """Seconds that add up to `held_seconds`: preparing, startup, first_step, productive, data_wait, communication, checkpoint,
-    between_steps, repeated_steps, verification, recovery, moving, ending, unmeasured, spare, idle_gpus. The last two have a cost, but
-    no seconds."""
+    """Seconds that add up to `held_seconds`: preparing, startup, first_step, productive, data_wait,
+    communication, checkpoint, between_steps, repeated_steps, verification, recovery, moving,
+    ending, unmeasured, spare, idle_gpus. The last two have a cost, but no seconds.
+    """
     gpu_hours: float
     """Reserved GPUs times hours, including spare nodes."""
     cpu_hours: float
@@ -41,14 +42,17 @@ class Totals(TypedDict):
     missing_prices: list[str]
     """Prices that the server lacks. Unless this is empty, all costs are too low."""
     cost_of_failures: float | None
-    """Cost of the buckets `recovery` and `repeated_steps`. Includes nodes that warm up to replace a faulty one."""
+    """Cost of the buckets `recovery` and `repeated_steps`. Includes nodes that warm up to replace a
+    faulty one.
+    """
     cost_per_1000_steps: float | None
     """null without a cost or without steps."""
     steps: int
     """New steps. Repeated steps count once."""
     goodput: float | None
-    """The share of `productive` in `cost`, 0 to 1. If prices are missing, its share in `gpu_hours`, or without GPUs in `cpu_hours`.
-    null without steps."""
+    """The share of `productive` in `cost`, 0 to 1. If prices are missing, its share in `gpu_hours`,
+    or without GPUs in `cpu_hours`. null without steps.
+    """
     cost_by_bucket: dict[str, float] | None
     """Adds up to `cost`."""
     gpu_hours_by_bucket: dict[str, float]
@@ -89,7 +93,9 @@ class UsageGroup(Totals):
     """The usage of one job, day or label value."""
 
     key: str | None
-    """The job's id, the project, the user, the date in UTC, or the label's value. null for jobs without the label or a known user."""
+    """The job's id, the project, the user, the date in UTC, or the label's value. null for jobs
+    without the label or a known user.
+    """
     name: str | None
     """The job's name. null unless grouped by job."""
 
@@ -104,7 +110,9 @@ class Idle(TypedDict):
     capacity_gpu_hours: float
     """All GPUs times hours, idle or not."""
     share: float | None
-    """`gpu_hours` divided by `capacity_gpu_hours`, 0 to 1. null without GPUs or without a record."""
+    """`gpu_hours` divided by `capacity_gpu_hours`, 0 to 1. null without GPUs or without a
+    record.
+    """
     cost: float | None
     """Of the idle GPUs that have a price. null if none has."""
     missing_prices: list[str]
@@ -124,7 +132,9 @@ class IdleReport(Idle):
     """The idle GPUs of the whole period."""
 
     unknown_seconds: float
-    """The rest of the period up to now, in which no server watched the nodes. Includes up to a minute that is not saved yet."""
+    """The rest of the period up to now, in which no server watched the nodes. Includes up to a
+    minute that is not saved yet.
+    """
     days: list[IdleDay]
     """Oldest first. Days without a record are left out."""
 
@@ -139,4 +149,6 @@ class UsageReport(TypedDict):
     total: Totals
     """The sum of all groups, including those on other pages."""
     idle: IdleReport | None
-    """The cluster's idle GPUs, which are not part of `total`. null unless you may view all projects."""
+    """The cluster's idle GPUs, which are not part of `total`. null unless you may view all
+    projects.
+    """

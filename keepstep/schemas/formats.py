@@ -7,12 +7,16 @@ from typing import Annotated, Any
 
 
 class SchemaKeywords:
-    """Keywords for the JSON schema of a field, for use in ``Annotated``. The server's pydantic finds the hook by its name."""
+    """Keywords for the JSON schema of a field, for use in ``Annotated``. The server's pydantic
+    finds the hook by its name.
+    """
 
     def __init__(self, **keywords: Any) -> None:
         self._keywords = keywords
 
-    def __get_pydantic_json_schema__(self, field: Any, generate: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
+    def __get_pydantic_json_schema__(
+        self, field: Any, generate: Callable[[Any], dict[str, Any]]
+    ) -> dict[str, Any]:
         return generate(field) | self._keywords
 
 

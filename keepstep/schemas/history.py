@@ -10,7 +10,12 @@ from keepstep.schemas.formats import SchemaKeywords, Time
 from keepstep.schemas.jobs import Event, FailureClass
 
 Source = Literal["memory", "peer", "storage", "none"]
-_Class = Annotated[FailureClass, SchemaKeywords(description="Class of the failure. Decides which restart budget it counts against.")]
+_Class = Annotated[
+    FailureClass,
+    SchemaKeywords(
+        description="Class of the failure. Decides which restart budget it counts against."
+    ),
+]
 _Blame = TypedDict("_Blame", {"class": _Class})  # no class can have a field of this name
 
 
@@ -22,7 +27,9 @@ class Incident(_Blame):
     """The generation in which the failure happened."""
     at: Time
     cause: str
-    """What failed, as a stable code: signal, oom_killed, exception, exit_code, disk_full, hang, agent_lost, node_lost, ..."""
+    """What failed, as a stable code: signal, oom_killed, exception, exit_code, disk_full, hang,
+    agent_lost, node_lost, ...
+    """
     message: str
     action: str
     """What KeepStep did: restart_in_place, restart_rank, replace_node, resize, relaunch or stop."""
@@ -37,44 +44,62 @@ class Incident(_Blame):
     excerpt: str
     """The blamed rank's last log lines or traceback. For a hang, its Python stack."""
     stacks: dict[str, str]
-    """For a hang: Python stacks by rank, including child processes, from just before KeepStep ended them."""
+    """For a hang: Python stacks by rank, including child processes, from just before KeepStep ended
+    them.
+    """
     drill: str | None
-    """The drill that caused this incident, or `recorded_device` for a fault that was played back. null for a real failure."""
+    """The drill that caused this incident, or `recorded_device` for a fault that was played back.
+    null for a real failure.
+    """
     last_step: int | None
     """The last step before the failure."""
     resumed_step: int | None
     """The step from which training resumed."""
     lost_steps: int | None
-    """Finished steps that were repeated or never saved, apart from `verification_steps`. With `warnings`, more may be lost."""
+    """Finished steps that were repeated or never saved, apart from `verification_steps`. With
+    `warnings`, more may be lost.
+    """
     at_least: bool
-    """No agent saw the ranks end. `lost_steps` and `recovery_seconds` then rest on the metric history and the last reports, and may be
-    too low."""
+    """No agent saw the ranks end. `lost_steps` and `recovery_seconds` then rest on the metric
+    history and the last reports, and may be too low.
+    """
     verification: Literal["exact", "close", "differs", "unverified"] | None
-    """How a sample of the state after a repeated step compares with the step's first run. `close`: equal within rounding. null until
-    the job has resumed and the comparison has ended, which may be after `recovered_at`."""
+    """How a sample of the state after a repeated step compares with the step's first run. `close`:
+    equal within rounding. null until the job has resumed and the comparison has ended, which may be
+    after `recovered_at`.
+    """
     verification_detail: str
     """What was compared, which part differs first, or why the resume is unverified."""
     verification_steps: int
-    """Steps that were saved, and repeated on purpose: for the comparison, or to run failed code again."""
+    """Steps that were saved, and repeated on purpose: for the comparison, or to run failed code
+    again.
+    """
     warnings: list[Event]
     """The job's warnings that say that this resume may be wrong. `message` names them too."""
     restored_from: Source
     """Where the training state was restored from."""
     phases_ms: dict[str, float]
-    """Duration of each phase in milliseconds: detect, stop, launch, load (the script's own loading), restore, first_step."""
+    """Duration of each phase in milliseconds: detect, stop, launch, load (the script's own
+    loading), restore, first_step.
+    """
     recovery_seconds: float | None
-    """Time from the failure until all ranks finished a new step. For scripts without steps, time until all ranks were launched. null
-    until then, or if KeepStep cannot tell which steps are new."""
+    """Time from the failure until all ranks finished a new step. For scripts without steps, time
+    until all ranks were launched. null until then, or if KeepStep cannot tell which steps are new.
+    """
     recovered_at: Time | None
     advice: str
-    """How much of a slow recovery the script itself took, and what would shorten it. Otherwise empty."""
+    """How much of a slow recovery the script itself took, and what would shorten it. Otherwise
+    empty.
+    """
 
 
 class IncidentCost(Incident):
     """An incident and its cost."""
 
     cost: float | None
-    """Its part of the job's `cost_of_failures`, including a replacement node that warmed up. null without prices."""
+    """Its part of the job's `cost_of_failures`, including a replacement node that warmed up. null
+    without prices.
+    """
     currency: str | None
 
 
@@ -88,8 +113,10 @@ class Metric(TypedDict):
     name: str
     """The name that the script passed to `run.step`."""
     points: list[MetricPoint]
-    """`[step, time, value, min, max]`, ordered by step. A point that covers several steps has the last one's step and time, and their mean
-    as its value. `value` is null if any of them was NaN or infinite. `min` and `max` cover only finite values."""
+    """`[step, time, value, min, max]`, ordered by step. A point that covers several steps has the
+    last one's step and time, and their mean as its value. `value` is null if any of them was NaN or
+    infinite. `min` and `max` cover only finite values.
+    """
 
 
 class Checkpoint(TypedDict):
@@ -114,17 +141,23 @@ class Checkpoint(TypedDict):
     finite: bool
     """false if metrics were NaN or infinite in the last three reports before this checkpoint."""
     ruined: bool
-    """true if NaN has spread through the saved arrays, or a rollback has abandoned it. A retry skips it, unless you name its step."""
+    """true if NaN has spread through the saved arrays, or a rollback has abandoned it. A retry
+    skips it, unless you name its step.
+    """
 
 
 class File(TypedDict):
     """A file of a job."""
 
     path: str
-    """Begins with outputs/NAME/, work/ (the working directory), saved/ (KEEPSTEP_CHECKPOINT_DIR) or kept/ (replaced by a restart)."""
+    """Begins with outputs/NAME/, work/ (the working directory), saved/ (KEEPSTEP_CHECKPOINT_DIR) or
+    kept/ (replaced by a restart).
+    """
     bytes: int
     xxh3: str | None
-    """Its XXH3 checksum of 64 bits, in hex. null in a list if the file lies where the script wrote it."""
+    """Its XXH3 checksum of 64 bits, in hex. null in a list if the file lies where the script wrote
+    it.
+    """
 
 
 class Profile(TypedDict):

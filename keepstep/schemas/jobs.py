@@ -8,21 +8,39 @@ from typing_extensions import TypedDict
 
 from keepstep.schemas.formats import Time
 
-JobState = Literal["PENDING", "STARTING", "RUNNING", "RECOVERING", "SUSPENDED", "CANCELLING", "SUCCEEDED", "FAILED", "CANCELLED"]
+JobState = Literal[
+    "PENDING",
+    "STARTING",
+    "RUNNING",
+    "RECOVERING",
+    "SUSPENDED",
+    "CANCELLING",
+    "SUCCEEDED",
+    "FAILED",
+    "CANCELLED",
+]
 AttemptState = Literal["PLANNED", "ACTIVE", "ENDING", "REMOVING", "ENDED"]
 Outcome = Literal["SUCCEEDED", "FAILED", "LOST", "STOPPED"]
 RankState = Literal["LAUNCHED", "RUNNING", "EXITED"]
-RankPhase = Literal["start", "restore", "compile", "step", "eval", "save", "done", "paused", "serve"]
-FailureClass = Literal["user_error", "out_of_memory", "disk_full", "infrastructure", "unknown", "internal"]
+RankPhase = Literal[
+    "start", "restore", "compile", "step", "eval", "save", "done", "paused", "serve"
+]
+FailureClass = Literal[
+    "user_error", "out_of_memory", "disk_full", "infrastructure", "unknown", "internal"
+]
 
 
 class Budget(TypedDict):
     """How many failures of one class the job has had recently, and how many it may have."""
 
     used: int
-    """Failures within the time window, since the last new step. If `restart.max_user_errors` is a number, all user errors in it count."""
+    """Failures within the time window, since the last new step. If `restart.max_user_errors` is a
+    number, all user errors in it count.
+    """
     limit: int
-    """The job restarts after this many failures. One more ends it, or pauses it for `infrastructure` and `disk_full`."""
+    """The job restarts after this many failures. One more ends it, or pauses it for
+    `infrastructure` and `disk_full`.
+    """
 
 
 class CheckpointProgress(TypedDict):
@@ -42,9 +60,13 @@ class Loss(TypedDict):
     seconds: float | None
     """About how long these steps take, without the restart. null until the job's speed is known."""
     source: Literal["memory", "peer", "storage", "none"]
-    """Where the state would come from: the same nodes' memory, other nodes' memory, or a checkpoint. `none`: the job would start over."""
+    """Where the state would come from: the same nodes' memory, other nodes' memory, or a
+    checkpoint. `none`: the job would start over.
+    """
     shares_machine: bool
-    """true in `node_loss` if more than half of the job's workers share one machine. The other fields are then about its loss."""
+    """true in `node_loss` if more than half of the job's workers share one machine. The other
+    fields are then about its loss.
+    """
 
 
 class Origin(TypedDict):
@@ -65,7 +87,9 @@ class Event(TypedDict):
     """What happened, as a stable code for programs."""
     message: str
     source: str
-    """`control` if only the server wrote the message. `attempt-N` if all or a part of it comes from the job, which can write anything."""
+    """`control` if only the server wrote the message. `attempt-N` if all or a part of it comes from
+    the job, which can write anything.
+    """
     attempt: int | None
     generation: int | None
     rank: int | None
@@ -80,7 +104,9 @@ class Members(TypedDict):
     states: dict[str, int]
     """How many are in each state. A retry does not count those that it took over."""
     best: str | None
-    """Id of the best member so far. The sweep's files, metrics and outputs are those of this member."""
+    """Id of the best member so far. The sweep's files, metrics and outputs are those of this
+    member.
+    """
 
 
 class CostStop(TypedDict):
@@ -114,49 +140,69 @@ class Job(TypedDict):
     message_source: str
     """Who wrote `message`, like the `source` of an event."""
     next_step: str | None
-    """What to do after a failure that the submitter can repair. It ends with the command to run. null for all other jobs."""
+    """What to do after a failure that the submitter can repair. It ends with the command to run.
+    null for all other jobs.
+    """
     warnings: list[Event]
-    """Events that need your attention, such as a wrong resume, an idle GPU or a missing script. Oldest first, up to 10 per reason. They
-    stay after the job has ended, so check them before you trust the results of a job that SUCCEEDED."""
+    """Events that need your attention, such as a wrong resume, an idle GPU or a missing script.
+    Oldest first, up to 10 per reason. They stay after the job has ended, so check them before you
+    trust the results of a job that SUCCEEDED.
+    """
     spec: dict[str, Any]
-    """The accepted job spec, including defaults. Values of `secrets` are null, and so are values in `env` that look secret: those with
-    names that end in TOKEN, PASSWORD, PASSWD, SECRET or KEY, and URLs with a password."""
+    """The accepted job spec, including defaults. Values of `secrets` are null, and so are values in
+    `env` that look secret: those with names that end in TOKEN, PASSWORD, PASSWD, SECRET or KEY, and
+    URLs with a password.
+    """
     chosen: dict[str, Any]
-    """What the server chose because the spec left it out, by dotted name, such as `resources.processes_per_node`."""
+    """What the server chose because the spec left it out, by dotted name, such as
+    `resources.processes_per_node`.
+    """
     caveat: str
     """A limit of the job's strategy or resources that your script must respect. May be empty."""
     project: str
     user: str
     """Who submitted it. Empty for jobs of version 0.1."""
     preemptible: bool
-    """Whether KeepStep may stop it for another job now. With `preemptible: auto`, it must first show that it can resume."""
+    """Whether KeepStep may stop it for another job now. With `preemptible: auto`, it must first
+    show that it can resume.
+    """
     priority: int
     labels: dict[str, str]
     attempt: int
     """Number of the newest attempt. 0 until the job is placed for the first time."""
     generation: int
-    """Number of the newest generation, counted over all attempts from 0. -1 before the first one."""
+    """Number of the newest generation, counted over all attempts from 0. -1 before the
+    first one.
+    """
     step: int | None
     """The last step that all ranks have finished."""
     best_step: int | None
     """The highest step that any rank has ever finished."""
     steps_per_second: float | None
-    """Speed of recent steps, without pauses and restarts. null unless the job is training and has made a few steps."""
+    """Speed of recent steps, without pauses and restarts. null unless the job is training and has
+    made a few steps.
+    """
     metrics: dict[str, float | str]
     """Latest metrics from rank 0 and the last rank. NaN and infinity are strings."""
     restarts: int
     """How often the ranks were restarted, over all attempts."""
     budgets: dict[FailureClass, Budget]
-    """Restart budget per class of failure. Failures of class `unknown` count against `infrastructure`."""
+    """Restart budget per class of failure. Failures of class `unknown` count against
+    `infrastructure`.
+    """
     world_size: int
     """Number of ranks."""
     folder: str
-    """Path or URL of the job's checkpoints and logs. If it is a path, files that the script writes are in its `work/`."""
+    """Path or URL of the job's checkpoints and logs. If it is a path, files that the script writes
+    are in its `work/`.
+    """
     created_at: Time
     started_at: Time | None
     """When training first began."""
     ended_at: Time | None
-    """When its last rank exited, if it succeeded or failed. The state changes later, after the final checkpoint and the cleanup."""
+    """When its last rank exited, if it succeeded or failed. The state changes later, after the
+    final checkpoint and the cleanup.
+    """
     parent: str | None
     """If this job is a retry, the id of the original job, which may have been deleted."""
     origin: Origin | None
@@ -170,7 +216,9 @@ class Job(TypedDict):
     checkpoint_progress: CheckpointProgress | None
     """The checkpoint that is being written now. null if there is none."""
     protection: Literal["snapshots", "own_checkpoints", "none"] | None
-    """From where the job goes on after a failure. null until that is known. It stays after the job has ended."""
+    """From where the job goes on after a failure. null until that is known. It stays after the job
+    has ended.
+    """
     protection_reason: str | None
     """Why it has this level. The text comes from the job."""
     protection_cost: str | None
@@ -178,16 +226,22 @@ class Job(TypedDict):
     protection_remedy: str | None
     """The change that would raise the level. null if there is none. The text comes from the job."""
     rank_loss: Loss | None
-    """What it would cost if a rank failed now. null unless the job is training and has a step, and with `own_checkpoints`."""
+    """What it would cost if a rank failed now. null unless the job is training and has a step, and
+    with `own_checkpoints`.
+    """
     node_loss: Loss | None
     """The same for a node and its memory."""
     copy_holder: str | None
-    """For a job that trains on one node: the name of the other node that has a copy of its newest snapshot."""
+    """For a job that trains on one node: the name of the other node that has a copy of its newest
+    snapshot.
+    """
     copy_message: str | None
     """For such a job: where that copy is, or why there is none and what to do."""
     estimated_end_at: Time | None
-    """When a running job will reach `success.steps`, from its recent speed and the time that failures have cost so far. At most its time
-    limit, or the time of `cost_stop`. null without `success.steps` or a measured speed."""
+    """When a running job will reach `success.steps`, from its recent speed and the time that
+    failures have cost so far. At most its time limit, or the time of `cost_stop`. null without
+    `success.steps` or a measured speed.
+    """
     cost_stop: CostStop | None
     """null unless a cost limit stops the job before `success.steps`."""
     estimated_start_at: Time | None
@@ -220,7 +274,9 @@ class Attempt(TypedDict):
 
 
 class StepShares(TypedDict):
-    """How a rank's steps of the last minutes divide up, without evaluation and compilation. The shares add up to 1."""
+    """How a rank's steps of the last minutes divide up, without evaluation and compilation. The
+    shares add up to 1.
+    """
 
     compute: float
     """The rest of the step, including waits that KeepStep cannot measure."""
@@ -274,13 +330,21 @@ class Plan(TypedDict):
     message: str
     nodes: list[NodeRef]
     origin: Origin | None
-    """The checkpoint that `start_from` refers to. null if the job would start from scratch, or from a path that is not uploaded yet."""
+    """The checkpoint that `start_from` refers to. null if the job would start from scratch, or from
+    a path that is not uploaded yet.
+    """
     warnings: list[str]
-    """The messages of the warnings that the job would get at submit, such as for a script without code."""
+    """The messages of the warnings that the job would get at submit, such as for a script without
+    code.
+    """
     caveat: str
-    """A limit of the job's strategy or resources that your script must respect, and what a study may cost. May be empty."""
+    """A limit of the job's strategy or resources that your script must respect, and what a study
+    may cost. May be empty.
+    """
     chosen: dict[str, Any]
-    """What the server chose because the spec left it out, by dotted name, such as `resources.processes_per_node`."""
+    """What the server chose because the spec left it out, by dotted name, such as
+    `resources.processes_per_node`.
+    """
     estimated_start_at: Time | None
     """null if the job fits now, or if KeepStep cannot tell."""
     victims: list[str]

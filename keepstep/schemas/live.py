@@ -10,7 +10,9 @@ class Stack(TypedDict):
 
     ranks: list[int]
     text: str
-    """The Python stacks of their threads and child processes, innermost call first, or why there are none."""
+    """The Python stacks of their threads and child processes, innermost call first, or why there
+    are none.
+    """
 
 
 class Exec(TypedDict):

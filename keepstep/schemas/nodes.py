@@ -84,7 +84,9 @@ class GpuUsage(TypedDict):
 
 
 class WarmUsage(TypedDict):
-    """A warm launcher. ``ready``: it has finished its imports. ``memory_mb``: resident MiB, much of it shared with running jobs."""
+    """A warm launcher. ``ready``: it has finished its imports. ``memory_mb``: resident MiB, much of
+    it shared with running jobs.
+    """
 
     framework: str
     ready: bool
@@ -118,7 +120,9 @@ class Node(TypedDict):
     id: str
     """Ray's id. It changes each time the node starts."""
     name: str
-    """Its machine's name. Workers of one name share their cordons, conditions, history and list of jobs."""
+    """Its machine's name. Workers of one name share their cordons, conditions, history and list of
+    jobs.
+    """
     address: str
     state: NodeState
     """What the cluster observes."""
@@ -127,14 +131,18 @@ class Node(TypedDict):
     cpus: float
     gpus: int
     gpu_type: str | None
-    """The label `gpu_type`, else the type that Ray found. null if it is unknown, or the node has no GPUs."""
+    """The label `gpu_type`, else the type that Ray found. null if it is unknown, or the node has no
+    GPUs.
+    """
     memory_gb: float
     free_cpus: float
     free_gpus: float
     free_memory_gb: float
     labels: dict[str, str]
     stale: bool
-    """true if this server cannot reach Ray, so the fields above are the last ones that were saved."""
+    """true if this server cannot reach Ray, so the fields above are the last ones that
+    were saved.
+    """
     wish: Wish
     """What people or KeepStep want: the strictest of `cordons`."""
     cordons: list[Cordon]

@@ -36,7 +36,9 @@ class NewTarget(Target):
     """A target that was just added."""
 
     secret: str | None
-    """Verifies the signatures of a webhook. KeepStep shows it only this once. null for mail and chat."""
+    """Verifies the signatures of a webhook. KeepStep shows it only this once. null for mail and
+    chat.
+    """
 
 
 class TargetTest(TypedDict):

@@ -51,7 +51,9 @@ class Findings(TypedDict):
     """What a sweep or a study has found."""
 
     verdict: str
-    """The answer, as a stable code for programs. `unknown` if there is none, `running` until then."""
+    """The answer, as a stable code for programs. `unknown` if there is none, `running`
+    until then.
+    """
     message: str
     """The answer in plain words."""
     bars: list[Bar]

@@ -12,7 +12,9 @@ class Upload(TypedDict):
     input: str
     """The value for `inputs` in a job spec."""
     complete: bool
-    """Jobs can use only a complete upload. An incomplete one is deleted 7 days after `updated_at`."""
+    """Jobs can use only a complete upload. An incomplete one is deleted 7 days after
+    `updated_at`.
+    """
     files: int
     bytes: int
     updated_at: str

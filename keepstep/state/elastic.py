@@ -1,7 +1,8 @@
 """Adapts state saved by one number of ranks to another number. PURE.
 
-State that is equal on all ranks is used as it is. Shards are joined, and scattered values are collected. New ranks get new random seeds.
-Anything else raises an error with its path, so that nothing is lost silently.
+State that is equal on all ranks is used as it is. Shards are joined, and scattered values are
+collected. New ranks get new random seeds. Anything else raises an error with its path, so that
+nothing is lost silently.
 """
 
 from __future__ import annotations
@@ -19,22 +20,37 @@ from keepstep.state.tree import StateError, is_torch_tensor
 def adapt_local_state(
     owns: Mapping[int, RankLocalState], saved_by: int, rank: int, generators: Collection[str]
 ) -> tuple[RankLocalState, tuple[str, ...]]:
-    """Return (the own state of ``rank``, its random generators that need a new seed). Raises StateError naming what cannot be adapted.
+    """Return (the own state of ``rank``, its random generators that need a new seed).
 
-    ``owns``: by old rank, the states of all ``saved_by`` ranks or of a ``resize_summary.OldRankSample``. Equal values come from the first
-    one. ``generators`` names parts that are random generators.
+    Raises StateError naming what cannot be adapted.
+
+    ``owns``: by old rank, the states of all ``saved_by`` ranks or of a
+    ``resize_summary.OldRankSample``. Equal values come from the first one. ``generators`` names
+    parts that are random generators.
     """
     if any(own.window for own in owns.values()):
         raise StateError(
-            f"it was saved in the middle of an accumulation window, whose gradients belong to {saved_by} ranks. "
+            "it was saved in the middle of an accumulation window, "
+            f"whose gradients belong to {saved_by} ranks. "
             "Use a checkpoint from the end of a window, or the same number of ranks"
         )
-    refused = [key for own in owns.values() for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
+    refused = [
+        key
+        for own in owns.values()
+        for key in own.tree()
+        if ON_RESIZE.get(key, "refuse") == "refuse"
+    ]
     if refused:
         raise StateError(f"state at {min(refused)} cannot be used with another number of ranks")
     base = owns[rank % saved_by]
     reseed = []
-    adapted = RankLocalState(**{name: copy_tree(getattr(base, name)) for name, rule in ON_RESIZE.items() if rule == "copy"})
+    adapted = RankLocalState(
+        **{
+            name: copy_tree(getattr(base, name))
+            for name, rule in ON_RESIZE.items()
+            if rule == "copy"
+        }
+    )
     for name in dict.fromkeys(name for own in owns.values() for name in own.parts):
         states = [own.parts.get(name) for own in owns.values()]
         # The next forward pass copies rank 0's buffers to all ranks.
@@ -47,7 +63,9 @@ def adapt_local_state(
             adapted.parts[name] = _merge_nodes(name, states)
     for name, state in base.random.items():
         adapted.random[name] = copy_tree(state)
-        equal = saved_by > 1 and all(trees_equal(state, own.random.get(name)) for own in owns.values())
+        equal = saved_by > 1 and all(
+            trees_equal(state, own.random.get(name)) for own in owns.values()
+        )
         reseed += [name] if rank >= saved_by and not equal else []
     return adapted, tuple(reseed)
 
@@ -58,8 +76,12 @@ def _merge_nodes(path: str, nodes: Sequence[Any]) -> Any:
         return join_shards(path, nodes)
     if all(isinstance(node, dict) and node.keys() == {SCATTERED} for node in nodes):
         keys = sorted({key for node in nodes for key in node[SCATTERED]})
-        held = {key: [node[SCATTERED][key] for node in nodes if key in node[SCATTERED]] for key in keys}
-        return {SCATTERED: {key: _merge_nodes(f"{path}/{key}", values) for key, values in held.items()}}
+        held = {
+            key: [node[SCATTERED][key] for node in nodes if key in node[SCATTERED]] for key in keys
+        }
+        return {
+            SCATTERED: {key: _merge_nodes(f"{path}/{key}", values) for key, values in held.items()}
+        }
     if any(type(node) is not type(first) for node in nodes):
         raise _ranks_differ_error(path)
     if isinstance(first, dict):
@@ -72,7 +94,9 @@ def _merge_nodes(path: str, nodes: Sequence[Any]) -> Any:
     if isinstance(first, list | tuple):
         if any(len(node) != len(first) for node in nodes):
             raise _ranks_differ_error(path)
-        return type(first)(_merge_nodes(f"{path}/{i}", items) for i, items in enumerate(zip(*nodes, strict=True)))
+        return type(first)(
+            _merge_nodes(f"{path}/{i}", items) for i, items in enumerate(zip(*nodes, strict=True))
+        )
     if not all(trees_equal(first, node) for node in nodes[1:]):
         raise _ranks_differ_error(path)
     return copy_tree(first)
@@ -80,7 +104,8 @@ def _merge_nodes(path: str, nodes: Sequence[Any]) -> Any:
 
 def _ranks_differ_error(path: str) -> StateError:
     return StateError(
-        f"state at {path} differs between the ranks that saved it, so another number of ranks cannot use it. "
+        f"state at {path} differs between the ranks that saved it, "
+        "so another number of ranks cannot use it. "
         "Use the same number of ranks, or make this state equal on all of them"
     )
 
@@ -96,7 +121,11 @@ def trees_equal(a: Any, b: Any) -> bool:
     if isinstance(a, SavedArray):
         if (a.spec.kind, a.spec.dtype, a.shape) != (b.spec.kind, b.spec.dtype, b.shape):
             return False
-        return trees_equal(load_tree(a), load_tree(b)) if None in (a.digest, b.digest) else bool(a.digest == b.digest)
+        return (
+            trees_equal(load_tree(a), load_tree(b))
+            if None in (a.digest, b.digest)
+            else bool(a.digest == b.digest)
+        )
     if hasattr(a, "dtype"):
         return bool(a.dtype == b.dtype and a.shape == b.shape and _bytes(a) == _bytes(b))
     return bool(a == b) or (a != a and b != b)

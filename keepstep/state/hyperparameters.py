@@ -1,7 +1,9 @@
-"""Lets a setting that the user changed win over the restored one, such as the learning rate of a retry.
+"""Lets a setting that the user changed win over the restored one, such as the learning rate of a
+retry.
 
-Each snapshot records the settings as the script made them before ``run.restore``. So a restart knows three values: the ``old`` one from
-that record, the ``new`` one from the script, and the ``saved`` one, which training may have changed. If old and new are equal, saved stays.
+Each snapshot records the settings as the script made them before ``run.restore``. So a restart
+knows three values: the ``old`` one from that record, the ``new`` one from the script, and the
+``saved`` one, which training may have changed. If old and new are equal, saved stays.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ class HyperparameterChange:
     note: str = ""
 
     def __str__(self) -> str:
-        return f"{self.name} from {format_value(self.old)} to {format_value(self.new)}" + (f" ({self.note})" if self.note else "")
+        return f"{self.name} from {format_value(self.old)} to {format_value(self.new)}" + (
+            f" ({self.note})" if self.note else ""
+        )
 
 
 def format_value(value: Any) -> str:
@@ -49,23 +53,42 @@ def to_plain_value(value: Any) -> Any:
     if type(value) in SCALARS and type(value) is not bytes:  # pickles of equal values may differ
         return value
     if isinstance(value, dict):
-        items = {key if type(key) in (str, int) else str(key): to_plain_value(item) for key, item in value.items()}
+        items = {
+            key if type(key) in (str, int) else str(key): to_plain_value(item)
+            for key, item in value.items()
+        }
         return Counter(items) if isinstance(value, Counter) else items
     if isinstance(value, list | tuple):
         return (list if isinstance(value, list) else tuple)(map(to_plain_value, value))
     if hasattr(value, "shape") and hasattr(value, "tolist"):
         size = math.prod(value.shape)
         sample = value.reshape(-1)[:: size // SAMPLED | 1].tolist()
-        return sample[0] if size == 1 else f"{size} values with checksum {zlib.crc32(repr(sample).encode()):08x}"
+        return (
+            sample[0]
+            if size == 1
+            else f"{size} values with checksum {zlib.crc32(repr(sample).encode()):08x}"
+        )
     return type(value).__name__
 
 
 def find_changes(name: str, old: Any, new: Any) -> Iterator[HyperparameterChange]:
-    """Yield the differences of two results of ``to_plain_value``. An entry that only one has is none."""
+    """Yield the differences of two results of ``to_plain_value``.
+
+    An entry that only one has is none.
+    """
     if type(old) is dict and type(new) is dict:
         for key in old:
-            yield from find_changes(f"{name}.{str(key).lstrip('_')}", old[key], new[key]) if key in new else ()
-    elif type(old) is list and type(new) is list and len(old) == len(new) and not SCALARS.issuperset(map(type, old)):
+            yield from (
+                find_changes(f"{name}.{str(key).lstrip('_')}", old[key], new[key])
+                if key in new
+                else ()
+            )
+    elif (
+        type(old) is list
+        and type(new) is list
+        and len(old) == len(new)
+        and not SCALARS.issuperset(map(type, old))
+    ):
         for i, pair in enumerate(zip(old, new, strict=True)):
             yield from find_changes(f"{name}.{i}", *pair)
     elif old != new and not trees_equal(old, new):
@@ -80,12 +103,17 @@ def merge_changes(old: Any, new: Any, saved: Any) -> Any:
     if trees_equal(old, to_plain_value(new)):
         return saved
     if type(old) is type(new) is type(saved) is dict:
-        return {key: merge_changes(old[key], new[key], item) if key in old and key in new else item for key, item in saved.items()}
+        return {
+            key: merge_changes(old[key], new[key], item) if key in old and key in new else item
+            for key, item in saved.items()
+        }
     return new if trees_equal(old, to_plain_value(saved)) else saved
 
 
 def rescale_rate(old: float, new: float, saved: float) -> float:
-    """Return the rate ``new``, reduced by the factor by which training has reduced ``old`` to ``saved``."""
+    """Return the rate ``new``, reduced by the factor by which training has reduced ``old`` to
+    ``saved``.
+    """
     if new == old:
         return saved
     return new if not old or math.isclose(old, saved) else saved * (new / old)
@@ -98,28 +126,48 @@ def is_close(a: Any, b: Any) -> bool:
 @cache
 def _constructor_arguments(kind: type) -> frozenset[str]:
     constructors = (vars(base).get("__init__") for base in kind.__mro__)
-    return frozenset(name for each in constructors if inspect.isfunction(each) for name in inspect.signature(each).parameters)
+    return frozenset(
+        name
+        for each in constructors
+        if inspect.isfunction(each)
+        for name in inspect.signature(each).parameters
+    )
 
 
 def _arguments(owner: Any) -> dict[str, Any]:
-    """Return the numbers that an object keeps under the names of its constructor's arguments, such as ``patience`` or ``decay``."""
+    """Return the numbers that an object keeps under the names of its constructor's arguments, such
+    as ``patience`` or ``decay``.
+    """
     # Data, whose position depends on them.
     if type(owner).__module__.startswith("keepstep.") or hasattr(type(owner), "__iter__"):
         return {}
     kind: type = type(owner)
     fields = getattr(owner, "__dict__", {})
-    return {name: value for name, value in fields.items() if type(value) in (int, float) and name in _constructor_arguments(kind)}
+    return {
+        name: value
+        for name, value in fields.items()
+        if type(value) in (int, float) and name in _constructor_arguments(kind)
+    }
 
 
 class PartHyperparameters:
-    """The settings of the parts. Create it before they are restored. Subclasses add the optimizers of a framework."""
+    """The settings of the parts.
+
+    Create it before they are restored. Subclasses add the optimizers of a framework.
+    """
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
         # Callbacks, see ``attributes``.
-        held = (getattr(part, "__dict__", {}).get("attribute_owners", {}) for part in parts.values())
+        held = (
+            getattr(part, "__dict__", {}).get("attribute_owners", {}) for part in parts.values()
+        )
         self._owners = {name: owner for owners in held for name, owner in owners.items()}
-        self._objects = self._owners | {name: part for name, part in parts.items() if self.has_arguments(part)}
-        self._arguments = {name: found for name, owner in self._objects.items() if (found := _arguments(owner))}
+        self._objects = self._owners | {
+            name: part for name, part in parts.items() if self.has_arguments(part)
+        }
+        self._arguments = {
+            name: found for name, owner in self._objects.items() if (found := _arguments(owner))
+        }
         self._text: str | None = None
         self._old: dict[str, Any] = {}
         self._optimizer_changes: list[HyperparameterChange] = []
@@ -129,15 +177,22 @@ class PartHyperparameters:
         self.is_rebuilt = False
 
     def has_arguments(self, part: Any) -> bool:
-        """Whether the part's settings are plain attributes that its ``load_state_dict`` may overwrite."""
+        """Whether the part's settings are plain attributes that its ``load_state_dict`` may
+        overwrite.
+        """
         return hasattr(type(part), "load_state_dict")
 
     def optimizers(self) -> dict[str, Any]:
         """Return the settings of the optimizers by name, as results of ``to_plain_value``."""
         return {}
 
-    def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[HyperparameterChange]]:
-        """Apply what has changed since ``optimizers`` returned ``old``. Return the parts and the changes."""
+    def merge_optimizers(
+        self, parts: dict[str, Any], old: dict[str, Any]
+    ) -> tuple[dict[str, Any], list[HyperparameterChange]]:
+        """Apply what has changed since ``optimizers`` returned ``old``.
+
+        Return the parts and the changes.
+        """
         return parts, []
 
     def follow(self, parts: Mapping[str, Any]) -> None:
@@ -145,11 +200,16 @@ class PartHyperparameters:
         self._text = None
 
     def find_overwritten(self) -> list[HyperparameterChange]:
-        """Return the rates that the script has set itself between ``merge_optimizers`` and the end of its first step."""
+        """Return the rates that the script has set itself between ``merge_optimizers`` and the end
+        of its first step.
+        """
         return []
 
     def state(self) -> str:
-        """Return the record for a snapshot. It is text, so that snapshots need not walk through it."""
+        """Return the record for a snapshot.
+
+        It is text, so that snapshots need not walk through it.
+        """
         if self._text is None:
             record = {"arguments": self._arguments, "optimizers": self.optimizers()}
             self._text = json.dumps(flatten_tree(record)[0])
@@ -174,7 +234,11 @@ class PartHyperparameters:
             for key, new in arguments.items():
                 old = before.get(name, {}).get(key, new)
                 saved = getattr(owner, key, new)
-                if old == new or trees_equal(old, new) or (saved == new and name not in self._owners):
+                if (
+                    old == new
+                    or trees_equal(old, new)
+                    or (saved == new and name not in self._owners)
+                ):
                     continue
                 note = ""
                 if saved == old and self.is_other_job:
@@ -192,20 +256,31 @@ class PartHyperparameters:
 
     @property
     def changed_names(self) -> list[str]:
-        """The settings that were changed on purpose, so that training should not continue as before."""
+        """The settings that were changed on purpose, so that training should not continue as
+        before.
+        """
         arguments = self._argument_changes if self.is_other_job else []
         return [change.name for change in self._optimizer_changes + arguments][:LISTED]
 
     @property
     def redrawn_names(self) -> list[str]:
-        """The fractional arguments that have another value, as in a random search. Whole numbers may be seeds."""
-        return [change.name for change in self._argument_changes if isinstance(change.new, float)][:LISTED]
+        """The fractional arguments that have another value, as in a random search.
+
+        Whole numbers may be seeds.
+        """
+        return [change.name for change in self._argument_changes if isinstance(change.new, float)][
+            :LISTED
+        ]
 
     def events(self) -> list[tuple[EventReason, str]]:
         """Return what the job should report. Call it once, in the first step."""
         self._old = {}
         changes = self.find_overwritten() + self._optimizer_changes + self._argument_changes
-        return [(EventReason.SETTINGS_CHANGED, CHANGED.format(changes=format_changes(changes)))] if changes else []
+        return (
+            [(EventReason.SETTINGS_CHANGED, CHANGED.format(changes=format_changes(changes)))]
+            if changes
+            else []
+        )
 
 
 def format_changes(changes: Sequence[HyperparameterChange]) -> str:

@@ -1,7 +1,8 @@
 """Finds the model files that restored state refers to, such as the best model so far.
 
-A retry has its own folder, so it gets copies: it may then replace or delete them, and the files of the earlier job stay as they are.
-State from ``start_from`` may have any author, so it can name only files in the folders that the agent allows.
+A retry has its own folder, so it gets copies: it may then replace or delete them, and the files of
+the earlier job stay as they are. State from ``start_from`` may have any author, so it can name only
+files in the folders that the agent allows.
 """
 
 from __future__ import annotations
@@ -17,18 +18,23 @@ from pathlib import Path
 SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".keras", ".h5", ".npz", ".pkl")
 SEARCHED_FOLDERS = 1000
 GONE = (
-    "The model {path} was saved before the restart, but it is gone. If it is the best one, this job cannot export its best model. "
+    "The model {path} was saved before the restart, but it is gone. "
+    "If it is the best one, this job cannot export its best model. "
     "Keep such files on a shared file system, and keep a job until its retry has started"
 )
 OUT_OF_REACH = (
-    "The checkpoint names the model {path}, but KeepStep copies files only from the folder of the job in start_from.job, "
-    "and only within a project. If it is the best model, this job cannot export it. "
+    "The checkpoint names the model {path}, but KeepStep copies files only from the folder of "
+    "the job in start_from.job, and only within a project. "
+    "If it is the best model, this job cannot export it. "
     "Start from that job, or put the file where your script would have written it"
 )
 
 
 class SourceFolders:
-    """Where the files may be that the state of the current stage names. ``folders`` is None if the job wrote that state itself."""
+    """Where the files may be that the state of the current stage names.
+
+    ``folders`` is None if the job wrote that state itself.
+    """
 
     def __init__(self) -> None:
         self.folders: Sequence[str] | None = None
@@ -47,7 +53,10 @@ class SourceFolders:
         if self.folders is None:
             return True
         found = Path(os.path.realpath(path))
-        roots = (Path(os.path.realpath(os.path.dirname(folder)), os.path.basename(folder)) for folder in self.folders)
+        roots = (
+            Path(os.path.realpath(os.path.dirname(folder)), os.path.basename(folder))
+            for folder in self.folders
+        )
         return ".." not in Path(path).parts and any(map(found.is_relative_to, roots))
 
 
@@ -60,33 +69,53 @@ def describe_loss(path: str) -> str:
 
 
 def current_folders() -> dict[str, str]:
-    """Return where this process keeps its files, for a snapshot. Each job has its own ``saved`` folder."""
+    """Return where this process keeps its files, for a snapshot.
+
+    Each job has its own ``saved`` folder.
+    """
     return {"work": os.getcwd(), "saved": os.environ.get("KEEPSTEP_CHECKPOINT_DIR", "")}
 
 
 class FolderRelocation:
-    """The way from the result ``before`` of ``current_folders`` to this process. It is false if both have the same folders."""
+    """The way from the result ``before`` of ``current_folders`` to this process.
+
+    It is false if both have the same folders.
+    """
 
     def __init__(self, before: dict[str, str]) -> None:
         now = current_folders()
         self.is_same_job = now["saved"] == before["saved"]
-        self._folders = [(before[name], new) for name, new in now.items() if before[name] and new and before[name] != new]
+        self._folders = [
+            (before[name], new)
+            for name, new in now.items()
+            if before[name] and new and before[name] != new
+        ]
 
     def __bool__(self) -> bool:
         return bool(self._folders)
 
     def relocate_path(self, path: str) -> str:
-        """Return the same place in the new folders for an absolute path in the old ones. Return any other string unchanged."""
+        """Return the same place in the new folders for an absolute path in the old ones.
+
+        Return any other string unchanged.
+        """
         for old, new in self._folders:
             if path.startswith(f"{old}/") and not path.startswith(f"{new}/"):
                 return new + path.removeprefix(old)
         return path
 
     def copy_best_files(self) -> None:
-        """Copy the files and folders with "best" in their name. Many scripts write one, and keep only its score in their state."""
+        """Copy the files and folders with "best" in their name.
+
+        Many scripts write one, and keep only its score in their state.
+        """
         for old, _ in self._folders:
             if not SOURCES.allows(old):
-                print(f"keepstep: This job gets no best model from {old!r}. That needs start_from.job in the same project", flush=True)
+                print(
+                    f"keepstep: This job gets no best model from {old!r}. "
+                    "That needs start_from.job in the same project",
+                    flush=True,
+                )
                 continue
             for path in _find_best_files(old):
                 try:
@@ -97,23 +126,40 @@ class FolderRelocation:
 
 def _find_best_files(top: str) -> Iterator[str]:
     for folder, folders, files in islice(os.walk(top), SEARCHED_FOLDERS):
-        yield from (os.path.join(folder, name) for name in (*folders, *files) if "best" in name.lower() and not name.startswith("."))
-        folders[:] = [name for name in folders if "best" not in name.lower() and not name.startswith(".")]
+        yield from (
+            os.path.join(folder, name)
+            for name in (*folders, *files)
+            if "best" in name.lower() and not name.startswith(".")
+        )
+        folders[:] = [
+            name for name in folders if "best" not in name.lower() and not name.startswith(".")
+        ]
 
 
 def copy_named_file(source: str, target: str, replace: bool = True) -> bool:
-    """Like ``copy_atomically``, for a source that restored state names. It copies nothing from outside of SOURCES."""
-    inside = (os.path.join(folder, name) for folder, folders, files in os.walk(source, followlinks=True) for name in (*folders, *files))
+    """Like ``copy_atomically``, for a source that restored state names.
+
+    It copies nothing from outside of SOURCES.
+    """
+    inside = (
+        os.path.join(folder, name)
+        for folder, folders, files in os.walk(source, followlinks=True)
+        for name in (*folders, *files)
+    )
     if SOURCES.is_foreign and not (SOURCES.allows(source) and all(map(SOURCES.allows, inside))):
         return os.path.exists(target)
     return copy_atomically(source, target, replace)
 
 
 def copy_atomically(source: str, target: str, replace: bool = True) -> bool:
-    """Copy a file or a folder, so that it appears whole or not at all. Return whether ``target`` exists afterwards.
+    """Copy a file or a folder, so that it appears whole or not at all.
 
-    ``replace`` renames a target that came with the job's code, but only once: later, it may be a better model of this job.
-    All ranks may call it at once: one copies, and the others wait. Raises OSError if the copy cannot be written."""
+    Return whether ``target`` exists afterwards.
+
+    ``replace`` renames a target that came with the job's code, but only once: later, it may be a
+    better model of this job. All ranks may call it at once: one copies, and the others wait. Raises
+    OSError if the copy cannot be written.
+    """
     if os.path.exists(source) and os.path.realpath(source) != os.path.realpath(target):
         parent = Path(target).absolute().parent
         parent.mkdir(parents=True, exist_ok=True)

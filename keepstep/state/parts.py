@@ -20,7 +20,9 @@ from keepstep.state.tree import StateError, is_torch_tensor
 def capture_part(part: Any, convert: NodeConverter = identity) -> Any:
     """Return the state of a part as a snapshot takes it. Our own parts have that form already."""
     state = get_part_state(part)
-    return state if type(part).__module__.startswith("keepstep.") else pack_sequences(state, convert)
+    return (
+        state if type(part).__module__.startswith("keepstep.") else pack_sequences(state, convert)
+    )
 
 
 def get_part_state(part: Any) -> Any:
@@ -56,26 +58,41 @@ def restore_part(part: Any, state: Any, convert: NodeConverter = identity) -> An
 
 
 def refill_container(part: Any, state: Any) -> bool:
-    """Give a list, dict or deque the contents of ``state``. Return whether the part is such a container, or an array that is ``state``."""
+    """Give a list, dict or deque the contents of ``state``.
+
+    Return whether the part is such a container, or an array that is ``state``.
+    """
     if type(part) is type(state) is deque:
         if state is not part:
             part.clear()
             part.extend(state)
         return True
-    if isinstance(part, list | dict) and type(state) is type(part) and not hasattr(part, "state_dict"):
+    if (
+        isinstance(part, list | dict)
+        and type(state) is type(part)
+        and not hasattr(part, "state_dict")
+    ):
         if state is not part:
             _refill_items(part, state)
         return True
-    return state is part and (is_torch_tensor(part) or (type(part).__name__ == "ndarray" and part.flags.writeable))
+    return state is part and (
+        is_torch_tensor(part) or (type(part).__name__ == "ndarray" and part.flags.writeable)
+    )
 
 
 def _refill_items(part: Any, state: Any) -> None:
-    """Keep the items that can be refilled too, because the script may hold them under other names."""
-    old, new = (dict(each.items() if isinstance(each, dict) else enumerate(each)) for each in (part, state))
+    """Keep the items that can be refilled too, because the script may hold them under
+    other names.
+    """
+    old, new = (
+        dict(each.items() if isinstance(each, dict) else enumerate(each)) for each in (part, state)
+    )
     # As in [[]] * 3.
     shared = {key for key, count in Counter(map(id, old.values())).items() if count > 1}
     items = {
-        key: old[key] if key in old and id(old[key]) not in shared and refill_container(old[key], item) else item
+        key: old[key]
+        if key in old and id(old[key]) not in shared and refill_container(old[key], item)
+        else item
         for key, item in new.items()
     }
     part.clear()
@@ -86,9 +103,16 @@ def _refill_items(part: Any, state: Any) -> None:
 
 
 def is_new_state(value: Any, part: Any) -> bool:
-    """Return whether a value that ``run.step`` gets under a part's name is its new state. A number for an object is a metric instead."""
+    """Return whether a value that ``run.step`` gets under a part's name is its new state.
+
+    A number for an object is a metric instead.
+    """
     is_number = isinstance(value, Real) or (_is_array(value) and math.prod(value.shape) == 1)
-    return not is_number or _is_array(part) or isinstance(part, Real | str | bytes | list | tuple | dict | None)
+    return (
+        not is_number
+        or _is_array(part)
+        or isinstance(part, Real | str | bytes | list | tuple | dict | None)
+    )
 
 
 def _is_array(value: Any) -> bool:
@@ -97,7 +121,11 @@ def _is_array(value: Any) -> bool:
 
 
 def is_generator(part: Any) -> bool:
-    return isinstance(part, random.Random) or hasattr(part, "bit_generator") or (hasattr(part, "get_state") and hasattr(part, "set_state"))
+    return (
+        isinstance(part, random.Random)
+        or hasattr(part, "bit_generator")
+        or (hasattr(part, "get_state") and hasattr(part, "set_state"))
+    )
 
 
 def derive_seed(drawn: int, rank: int) -> int:
@@ -123,7 +151,9 @@ def reseed_generators(names: Collection[str], parts: dict[str, Any], rank: int) 
         if isinstance(part, random.Random):
             part.seed(derive_seed(part.getrandbits(62), rank))
         elif hasattr(part, "bit_generator"):
-            part.bit_generator.state = type(part.bit_generator)(derive_seed(int(part.integers(2**62)), rank)).state
+            part.bit_generator.state = type(part.bit_generator)(
+                derive_seed(int(part.integers(2**62)), rank)
+            ).state
         elif hasattr(part, "manual_seed"):
             drawn = sys.modules["torch"].randint(2**62, (1,), generator=part, device=part.device)
             part.manual_seed(derive_seed(int(drawn), rank))
@@ -150,8 +180,15 @@ def set_random_state(state: dict[str, Any]) -> None:
 
 
 def _check_numpy_position(state: Any) -> None:
-    """Raise ValueError if a generator's position is outside its buffer. NumPy would read the memory there."""
-    positions = [state["state"].get("pos", 0), state.get("buffer_pos", 0)] if isinstance(state, dict) else [state[2]]
+    """Raise ValueError if a generator's position is outside its buffer.
+
+    NumPy would read the memory there.
+    """
+    positions = (
+        [state["state"].get("pos", 0), state.get("buffer_pos", 0)]
+        if isinstance(state, dict)
+        else [state[2]]
+    )
     if not all(0 <= position <= _TWISTER_WORDS for position in positions):
         raise ValueError("the position of a random generator is invalid")
 
@@ -163,7 +200,11 @@ _WORDS = struct.Struct("625I")  # state of Python's generator
 def _python_state(state: Any) -> list[Any]:
     version, words, gauss = state
     numpy = sys.modules.get("numpy")
-    return [version, list(words) if numpy is None else numpy.frombuffer(_WORDS.pack(*words), numpy.uint32), gauss]
+    return [
+        version,
+        list(words) if numpy is None else numpy.frombuffer(_WORDS.pack(*words), numpy.uint32),
+        gauss,
+    ]
 
 
 def _python_tuple(state: Any) -> Any:

@@ -1,6 +1,7 @@
 """Limits pickle to plain data while the parts load an imported checkpoint.
 
-KeepStep pickles nothing. But a part's own ``load_state_dict`` may unpickle bytes of its state, as the loader of torchtitan does.
+KeepStep pickles nothing. But a part's own ``load_state_dict`` may unpickle bytes of its state, as
+the loader of torchtitan does.
 """
 
 from __future__ import annotations
@@ -18,11 +19,18 @@ from keepstep.state.model_files import SOURCES
 from keepstep.state.tree import StateError
 
 # Tensors are left out, because their pickles call torch.load, which can run TorchScript.
-_BUILTINS = frozenset({"set", "frozenset", "list", "dict", "int", "float", "complex", "range", "slice"})
-_PLAIN_DATA = {"builtins": _BUILTINS, "__builtin__": _BUILTINS, "collections": {"OrderedDict", "defaultdict", "deque"}}
+_BUILTINS = frozenset(
+    {"set", "frozenset", "list", "dict", "int", "float", "complex", "range", "slice"}
+)
+_PLAIN_DATA = {
+    "builtins": _BUILTINS,
+    "__builtin__": _BUILTINS,
+    "collections": {"OrderedDict", "defaultdict", "deque"},
+}
 _REFUSED = (
-    "restore: a part unpickles {name} from the checkpoint of start_from, which could run any code. "
-    "Use start_from.job with a job of the same project, or read a checkpoint that you trust with keepstep.load"
+    "restore: a part unpickles {name} from the checkpoint of start_from, "
+    "which could run any code. Use start_from.job with a job of the same project, "
+    "or read a checkpoint that you trust with keepstep.load"
 )
 _STATEFUL_LOADER = "torchdata.stateful_dataloader.stateful_dataloader"
 _STATEFUL_WORKER = "torchdata.stateful_dataloader.worker"
@@ -35,10 +43,17 @@ _is_restricted = ContextVar("is_restricted", default=False)
 
 @contextlib.contextmanager
 def restrict_pickle(restricted: bool) -> Iterator[None]:
-    """Set or lift the limit for this thread. Under it, pickle raises StateError for any other class or function."""
+    """Set or lift the limit for this thread.
+
+    Under it, pickle raises StateError for any other class or function.
+    """
     if restricted:
         _install_hook()
-        guards = {"torch.jit": _guard_torchscript, _STATEFUL_LOADER: _guard_stateful_loaders, _NODE_LOADER: _guard_node_loaders}
+        guards = {
+            "torch.jit": _guard_torchscript,
+            _STATEFUL_LOADER: _guard_stateful_loaders,
+            _NODE_LOADER: _guard_node_loaders,
+        }
         for module in guards.keys() & sys.modules.keys():
             guards[module]()
     with _set_flag(_is_restricted, restricted):
@@ -62,12 +77,16 @@ def _install_hook() -> None:
     # A part may start loader workers. Their samples and messages do not come from the checkpoint.
     call_after_fork(partial(_is_restricted.set, False))
     WORKER_PICKLES.check(ForkingPickler=ForkingPickler)
-    WORKER_PICKLES.replace(ForkingPickler, loads=staticmethod(restrict_pickle(False)(ForkingPickler.loads)))
+    WORKER_PICKLES.replace(
+        ForkingPickler, loads=staticmethod(restrict_pickle(False)(ForkingPickler.loads))
+    )
 
 
 @cache
 def _guard_torchscript() -> None:
-    """``torch.load`` passes an archive of TorchScript on to ``torch.jit.load``, which runs it without Python's pickle."""
+    """``torch.load`` passes an archive of TorchScript on to ``torch.jit.load``, which runs it
+    without Python's pickle.
+    """
 
     def load_guarded(load: Any, *arguments: Any, **options: Any) -> Any:
         _refuse_if_restricted("TorchScript")
@@ -80,7 +99,9 @@ def _guard_torchscript() -> None:
 
 @cache
 def _guard_stateful_loaders() -> None:
-    """A StatefulDataLoader passes the state to its dataset and sampler only when it starts, and maybe in a worker."""
+    """A StatefulDataLoader passes the state to its dataset and sampler only when it starts, and
+    maybe in a worker.
+    """
     _guard_deserializing(sys.modules[_STATEFUL_LOADER])
     _guard_deserializing(sys.modules[_STATEFUL_WORKER])
     kind = sys.modules[_STATEFUL_LOADER].StatefulDataLoader
@@ -91,7 +112,10 @@ def _guard_stateful_loaders() -> None:
         if not _is_imported(loader, loader.next_iter_state):
             return start(loader)
         initialize = partial(_initialize_worker, loader.worker_init_fn)
-        with _set_flag(_starts_imported, True), LOADER_GUARD.replace(loader, worker_init_fn=initialize):
+        with (
+            _set_flag(_starts_imported, True),
+            LOADER_GUARD.replace(loader, worker_init_fn=initialize),
+        ):
             return start(loader)
 
     LOADER_GUARD.wrap(kind, _get_iterator=start_guarded)
@@ -130,7 +154,10 @@ def _guard_node_loaders() -> None:
 
 
 def _mark_imports(kind: Any) -> None:
-    """Make the loaders of this class remember whether their state is imported. They may start in a later stage."""
+    """Make the loaders of this class remember whether their state is imported.
+
+    They may start in a later stage.
+    """
 
     def load_and_mark(load: Any, loader: Any, state_dict: Any) -> None:
         if state_dict:  # an empty one leaves the earlier state in place
@@ -141,7 +168,9 @@ def _mark_imports(kind: Any) -> None:
 
 
 def _is_imported(loader: Any, state: Any) -> bool:
-    """A loader has no mark if the script has bound its ``load_state_dict`` before we replaced that."""
+    """A loader has no mark if the script has bound its ``load_state_dict`` before we
+    replaced that.
+    """
     return state is not None and getattr(loader, _IMPORT_MARK, True)
 
 

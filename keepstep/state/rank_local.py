@@ -13,7 +13,10 @@ REFUSED = {"resize": "refuse"}  # a resize fails unless it is empty
 
 @dataclass
 class RankLocalState:
-    """The field names are keys in checkpoints, so never rename one. A new field needs an empty default, which older checkpoints get."""
+    """The field names are keys in checkpoints, so never rename one.
+
+    A new field needs an empty default, which older checkpoints get.
+    """
 
     parts: dict[str, Any] = field(default_factory=dict, metadata=REBUILT)
     random: dict[str, Any] = field(default_factory=dict, metadata=REBUILT)  # the global generators
@@ -45,8 +48,15 @@ class RankLocalState:
         return cls(**{key: tree[key] for key in _KEYS if key in tree}, unknown=unknown)
 
     def tree(self) -> dict[str, Any]:
-        """Return the form in which it is saved. Empty fields are left out, except for ``parts`` and ``random``."""
-        return {"parts": self.parts, "random": self.random} | {key: value for key in _KEYS if (value := getattr(self, key))} | self.unknown
+        """Return the form in which it is saved.
+
+        Empty fields are left out, except for ``parts`` and ``random``.
+        """
+        return (
+            {"parts": self.parts, "random": self.random}
+            | {key: value for key in _KEYS if (value := getattr(self, key))}
+            | self.unknown
+        )
 
 
 # The import fails if a field does not say it.

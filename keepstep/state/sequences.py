@@ -1,6 +1,7 @@
 """Converts deques, named tuples and long lists to nodes of a state tree, and back. PURE.
 
-A replay buffer has far too many small arrays to save each on its own. So entries of the same form become columns, one array each.
+A replay buffer has far too many small arrays to save each on its own. So entries of the same form
+become columns, one array each.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ SMALL_ARRAY = 4096  # bytes; stacking larger ones would cost much memory, and sa
 MOST_FIELDS = 32
 MOST_GROUPS = 16
 _NUMBER_TYPES = {bool: "bool", int: "int64", float: "float64"}
-_TOO_DEEP = f"state: a part is nested deeper than {MAX_DEPTH} levels, or contains itself. Save a flatter structure"
+_TOO_DEEP = (
+    f"state: a part is nested deeper than {MAX_DEPTH} levels, or contains itself. "
+    "Save a flatter structure"
+)
 NodeConverter = Callable[[Any], Any]
 
 
@@ -46,10 +50,20 @@ def pack_sequences(tree: Any, convert: NodeConverter = identity, depth: int = 0)
     if depth > MAX_DEPTH:
         raise StateError(_TOO_DEEP)
     if kind is deque:
-        return {DEQUE: pack_sequences(_to_columns(list(tree)), convert, depth + 1), "maxlen": tree.maxlen}
+        return {
+            DEQUE: pack_sequences(_to_columns(list(tree)), convert, depth + 1),
+            "maxlen": tree.maxlen,
+        }
     if is_named_tuple(tree):
-        return {NAMED: [kind.__module__, kind.__name__, *kind._fields], "values": pack_sequences(list(tree), convert, depth + 1)}
-    if kind is list and len(tree) > LONG_LIST and (not is_array(tree[0], type(tree[0])) or _is_small(tree[0])):
+        return {
+            NAMED: [kind.__module__, kind.__name__, *kind._fields],
+            "values": pack_sequences(list(tree), convert, depth + 1),
+        }
+    if (
+        kind is list
+        and len(tree) > LONG_LIST
+        and (not is_array(tree[0], type(tree[0])) or _is_small(tree[0]))
+    ):
         tree = _to_columns(tree)
     if not _is_container(tree):
         return convert(tree)
@@ -80,7 +94,10 @@ def _to_columns(entries: list[Any], depth: int = 0) -> Any:
     if _is_container(first) and 0 < len(first) <= MOST_FIELDS:
         keys = first if isinstance(first, dict) else range(len(first))
         columns = [_to_columns(list(map(itemgetter(key), entries)), depth + 1) for key in keys]
-        return {COLUMNS: _rebuild(first, columns), "padding": {NUMBERS: np.zeros(len(entries), bool)}}
+        return {
+            COLUMNS: _rebuild(first, columns),
+            "padding": {NUMBERS: np.zeros(len(entries), bool)},
+        }
     return entries
 
 
@@ -106,26 +123,47 @@ def _to_groups(entries: list[Any], forms: list[Hashable], depth: int) -> Any:
     if len(groups) > MOST_GROUPS:
         return entries
     numbers = {form: number for number, form in enumerate(groups)}
-    return {GROUPS: [_to_columns(group, depth + 1) for group in groups.values()], "order": _to_columns([numbers[form] for form in forms])}
+    return {
+        GROUPS: [_to_columns(group, depth + 1) for group in groups.values()],
+        "order": _to_columns([numbers[form] for form in forms]),
+    }
 
 
 def _is_small(value: Any) -> bool:
     """Whether it is a small array that a stack gives back with the same type."""
     if is_torch_tensor(value):
         torch = sys.modules["torch"]
-        return type(value) is torch.Tensor and value.layout is torch.strided and 0 < value.nbytes <= SMALL_ARRAY
+        return (
+            type(value) is torch.Tensor
+            and value.layout is torch.strided
+            and 0 < value.nbytes <= SMALL_ARRAY
+        )
     if not is_array(value, type(value)):
         return False
-    return bool(0 < value.nbytes <= SMALL_ARRAY and (value.ndim > 0 or sys.modules["numpy"].isscalar(value)))
+    return bool(
+        0 < value.nbytes <= SMALL_ARRAY and (value.ndim > 0 or sys.modules["numpy"].isscalar(value))
+    )
 
 
 def unpack_sequences(tree: Any, convert: NodeConverter = identity) -> Any:
-    """Undo ``pack_sequences`` in a tree whose arrays are loaded. ``convert`` gets all other dicts. Raises StateError."""
+    """Undo ``pack_sequences`` in a tree whose arrays are loaded.
+
+    ``convert`` gets all other dicts. Raises StateError.
+    """
     _find_named.cache_clear()  # the script may have defined a class since
     try:
         return _unpack(tree, convert)
-    except (LookupError, TypeError, ValueError, AttributeError, OverflowError, StopIteration) as error:
-        raise StateError(f"the description of a saved sequence is invalid: {error!r}. Use another checkpoint") from error
+    except (
+        LookupError,
+        TypeError,
+        ValueError,
+        AttributeError,
+        OverflowError,
+        StopIteration,
+    ) as error:
+        raise StateError(
+            f"the description of a saved sequence is invalid: {error!r}. Use another checkpoint"
+        ) from error
 
 
 def _unpack(tree: Any, convert: NodeConverter) -> Any:
@@ -139,7 +177,9 @@ def _unpack_node(node: dict[Any, Any], convert: NodeConverter) -> Any:
     if DEQUE in node:
         return deque(_require_list(node[DEQUE]), node["maxlen"])
     if NAMED in node:
-        return tuple.__new__(_find_named(*_require_list(node[NAMED])), _require_list(node["values"]))
+        return tuple.__new__(
+            _find_named(*_require_list(node[NAMED])), _require_list(node["values"])
+        )
     if COLUMNS in node:
         columns = map(_require_list, _values_of(node[COLUMNS]))
         # Each container costs a saved byte, or forged nesting would multiply them.
@@ -151,7 +191,11 @@ def _unpack_node(node: dict[Any, Any], convert: NodeConverter) -> Any:
     array = node.get(STACKED, node.get(NUMBERS))
     if array is None:
         return convert(node)
-    if not is_array(array, type(array)) or not array.nbytes or (NUMBERS in node and array.ndim != 1):
+    if (
+        not is_array(array, type(array))
+        or not array.nbytes
+        or (NUMBERS in node and array.ndim != 1)
+    ):
         raise ValueError("a column has the wrong type or shape")
     if NUMBERS in node:
         return array.tolist()
@@ -168,10 +212,19 @@ def _require_list(value: Any) -> list[Any]:
 
 @lru_cache(maxsize=256)
 def _find_named(module: str, name: str, *fields: str) -> Any:
-    """Return the class of a named tuple, or a new one with these fields. A checkpoint may come from anyone, so it imports nothing."""
+    """Return the class of a named tuple, or a new one with these fields.
+
+    A checkpoint may come from anyone, so it imports nothing.
+    """
     for kind in reversed(list(_subclasses(tuple))):
-        is_data = not any("__call__" in vars(base) or "__del__" in vars(base) for base in kind.__mro__)
-        if is_data and (kind.__module__, kind.__name__) == (module, name) and getattr(kind, "_fields", None) == fields:
+        is_data = not any(
+            "__call__" in vars(base) or "__del__" in vars(base) for base in kind.__mro__
+        )
+        if (
+            is_data
+            and (kind.__module__, kind.__name__) == (module, name)
+            and getattr(kind, "_fields", None) == fields
+        ):
             return kind
     return namedtuple(name, fields, rename=True, module=module)
 

@@ -1,8 +1,9 @@
 """Finds which pieces of saved shards make up a wanted part of an array. PURE.
 
-In a state tree, a shard is the node ``{SHARDED: global shape, "placements": names, "pieces": [[offset, array], ...]}``. Each rank saves one
-piece, and joining the ranks' nodes gives one node. An offset is None if the piece is not a box of the whole array; such state can be
-restored only with the same layout. Values that only some ranks hold are in a node ``{SCATTERED: {key: value}}``.
+In a state tree, a shard is the node ``{SHARDED: global shape, "placements": names, "pieces":
+[[offset, array], ...]}``. Each rank saves one piece, and joining the ranks' nodes gives one node.
+An offset is None if the piece is not a box of the whole array; such state can be restored only with
+the same layout. Values that only some ranks hold are in a node ``{SCATTERED: {key: value}}``.
 """
 
 from __future__ import annotations
@@ -51,8 +52,11 @@ def whole_box(shape: Sequence[int]) -> ShardBox:
 
 
 def plan_copies(wanted: ShardBox, pieces: Sequence[ShardBox]) -> list[ShardCopy]:
-    """Return the copies that fill ``wanted``, each element once. If pieces overlap, the first is used. Raises StateError for missing
-    elements."""
+    """Return the copies that fill ``wanted``, each element once.
+
+    If pieces overlap, the first is used. Raises StateError for missing
+    elements.
+    """
     copies = []
     missing = [wanted] if wanted.size else []
     for number, piece in enumerate(pieces):
@@ -62,23 +66,32 @@ def plan_copies(wanted: ShardBox, pieces: Sequence[ShardBox]) -> list[ShardCopy]
             if common is None:
                 left.append(box)
                 continue
-            copies.append(ShardCopy(number, _relative_slices(common, piece), _relative_slices(common, wanted)))
+            copies.append(
+                ShardCopy(number, _relative_slices(common, piece), _relative_slices(common, wanted))
+            )
             left += _subtract_box(box, common)
         missing = left
         if not missing:
             break
     if missing:
         lacking = sum(box.size for box in missing)
-        raise StateError(f"{lacking} of {wanted.size} elements are missing in the saved shards, the first at {list(missing[0].offset)}")
+        raise StateError(
+            f"{lacking} of {wanted.size} elements are missing in the saved shards, "
+            f"the first at {list(missing[0].offset)}"
+        )
     return copies
 
 
 def intersect_boxes(a: ShardBox, b: ShardBox) -> ShardBox | None:
     starts = [max(x, y) for x, y in zip(a.offset, b.offset, strict=True)]
-    ends = [min(x + n, y + m) for x, n, y, m in zip(a.offset, a.shape, b.offset, b.shape, strict=True)]
+    ends = [
+        min(x + n, y + m) for x, n, y, m in zip(a.offset, a.shape, b.offset, b.shape, strict=True)
+    ]
     if any(end <= start for start, end in zip(starts, ends, strict=True)):
         return None
-    return ShardBox(tuple(starts), tuple(end - start for start, end in zip(starts, ends, strict=True)))
+    return ShardBox(
+        tuple(starts), tuple(end - start for start, end in zip(starts, ends, strict=True))
+    )
 
 
 def _subtract_box(box: ShardBox, hole: ShardBox) -> list[ShardBox]:
@@ -91,13 +104,20 @@ def _subtract_box(box: ShardBox, hole: ShardBox) -> list[ShardBox]:
         after = offset[d] + shape[d] - hole.offset[d] - hole.shape[d]
         for start, length in ((offset[d], before), (hole.offset[d] + hole.shape[d], after)):
             if length:
-                slabs.append(ShardBox((*offset[:d], start, *offset[d + 1 :]), (*shape[:d], length, *shape[d + 1 :])))
+                slabs.append(
+                    ShardBox(
+                        (*offset[:d], start, *offset[d + 1 :]),
+                        (*shape[:d], length, *shape[d + 1 :]),
+                    )
+                )
         offset[d], shape[d] = hole.offset[d], hole.shape[d]
     return slabs
 
 
 def _relative_slices(part: ShardBox, of: ShardBox) -> tuple[slice, ...]:
-    return tuple(slice(p - o, p - o + n) for p, o, n in zip(part.offset, of.offset, part.shape, strict=True))
+    return tuple(
+        slice(p - o, p - o + n) for p, o, n in zip(part.offset, of.offset, part.shape, strict=True)
+    )
 
 
 def is_sharded_node(node: Any) -> bool:
@@ -112,21 +132,34 @@ def is_subclass_node(node: Any) -> bool:
     return isinstance(node, dict) and SUBCLASS in node
 
 
-def make_sharded_node(shape: Sequence[int], placements: Sequence[str], offset: Sequence[int] | None, piece: Any) -> dict[str, Any]:
-    return {SHARDED: list(shape), "placements": list(placements), "pieces": [[None if offset is None else list(offset), piece]]}
+def make_sharded_node(
+    shape: Sequence[int], placements: Sequence[str], offset: Sequence[int] | None, piece: Any
+) -> dict[str, Any]:
+    return {
+        SHARDED: list(shape),
+        "placements": list(placements),
+        "pieces": [[None if offset is None else list(offset), piece]],
+    }
 
 
 def join_shards(path: str, nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Join the nodes of several ranks. Raises StateError if they belong to different arrays, or if their pieces are not boxes."""
+    """Join the nodes of several ranks.
+
+    Raises StateError if they belong to different arrays, or if their pieces are not boxes.
+    """
     first = nodes[0]
     pieces = []
     for node in nodes:
         if node[SHARDED] != first[SHARDED]:
-            raise StateError(f"state at {path}: ranks saved arrays of different shapes, {first[SHARDED]} and {node[SHARDED]}")
+            raise StateError(
+                f"state at {path}: ranks saved arrays of different shapes, "
+                f"{first[SHARDED]} and {node[SHARDED]}"
+            )
         for offset, piece in node["pieces"]:
             if offset is None:
                 raise StateError(
-                    f"state at {path}: the placement {' x '.join(node['placements'])} works only with the number of ranks that saved it"
+                    f"state at {path}: the placement {' x '.join(node['placements'])} works only "
+                    "with the number of ranks that saved it"
                 )
             pieces.append([offset, piece])
     return {SHARDED: first[SHARDED], "placements": first["placements"], "pieces": pieces}
@@ -137,7 +170,10 @@ def list_boxes(node: dict[str, Any]) -> list[ShardBox]:
 
 
 class ShardLocations:
-    """Where several old ranks have their pieces of an array, as (rank, offset, shape). Arrays that are sharded alike share this object."""
+    """Where several old ranks have their pieces of an array, as (rank, offset, shape).
+
+    Arrays that are sharded alike share this object.
+    """
 
     def __init__(self, rows: Sequence[tuple[Any, ...]], near: int) -> None:
         self.rows = rows
@@ -145,22 +181,39 @@ class ShardLocations:
         self._found: dict[ShardBox, list[int]] = {}
 
     def find_overlapping(self, wanted: ShardBox) -> list[int]:
-        """Return the indices of the rows that overlap ``wanted``. Of replicas, it takes the rank nearest to ``near``."""
+        """Return the indices of the rows that overlap ``wanted``.
+
+        Of replicas, it takes the rank nearest to ``near``.
+        """
         if wanted not in self._found:
             found = list(range(len(self.rows)))
             for d, (start, length) in enumerate(zip(wanted.offset, wanted.shape, strict=True)):
-                found = [i for i in found if start - self.rows[i][2][d] < self.rows[i][1][d] < start + length and self.rows[i][2][d]]
+                found = [
+                    i
+                    for i in found
+                    if start - self.rows[i][2][d] < self.rows[i][1][d] < start + length
+                    and self.rows[i][2][d]
+                ]
             found.sort(key=lambda i: -abs(self.rows[i][0] - self._near))
-            self._found[wanted] = sorted({(*self.rows[i][1], *self.rows[i][2]): i for i in found}.values())
+            self._found[wanted] = sorted(
+                {(*self.rows[i][1], *self.rows[i][2]): i for i in found}.values()
+            )
         return self._found[wanted]
 
 
 class DistributedPieces(LazyList):
-    """The pieces of an array after a resize. Each source is a piece, and the places of those that differ from it only in their box.
+    """The pieces of an array after a resize.
 
-    ``holder`` returns that of an old rank."""
+    Each source is a piece, and the places of those that differ from it only in their box.
 
-    def __init__(self, sources: Sequence[tuple[SavedArray, ShardLocations]], holder: Callable[[int], ArraySource]) -> None:
+    ``holder`` returns that of an old rank.
+    """
+
+    def __init__(
+        self,
+        sources: Sequence[tuple[SavedArray, ShardLocations]],
+        holder: Callable[[int], ArraySource],
+    ) -> None:
         self._sources = sources
         self._holder = holder
         self._made: dict[tuple[SavedArray, int], list[Any]] = {}
@@ -176,18 +229,27 @@ class DistributedPieces(LazyList):
         raise IndexError(index)
 
     def find_overlapping(self, wanted: ShardBox) -> list[list[Any]]:
-        return [self._piece(like, places, index) for like, places in self._sources for index in places.find_overlapping(wanted)]
+        return [
+            self._piece(like, places, index)
+            for like, places in self._sources
+            for index in places.find_overlapping(wanted)
+        ]
 
     def _piece(self, like: SavedArray, places: ShardLocations, index: int) -> list[Any]:
         if (like, index) not in self._made:
             rank, offset, shape = places.rows[index]
-            spec = replace(like.spec, shape=tuple(shape), size=math.prod(shape) * like.dtype.itemsize)
+            spec = replace(
+                like.spec, shape=tuple(shape), size=math.prod(shape) * like.dtype.itemsize
+            )
             self._made[like, index] = [offset, SavedArray(spec, self._holder(rank))]
         return self._made[like, index]
 
 
 def read_box(reads: ReadBatch, node: dict[str, Any], wanted: ShardBox, target: Any) -> Any:
-    """Let ``reads`` fill ``target`` with a box of the node's array, and return ``target``. Raises StateError for missing elements."""
+    """Let ``reads`` fill ``target`` with a box of the node's array, and return ``target``.
+
+    Raises StateError for missing elements.
+    """
     if isinstance(node["pieces"], DistributedPieces):
         node = {"pieces": node["pieces"].find_overlapping(wanted)}
     for copy in plan_copies(wanted, list_boxes(node)):

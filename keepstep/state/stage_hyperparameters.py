@@ -1,4 +1,8 @@
-"""Tells the trials of a search apart: they have the same command and place, but their trainers get other values. PURE."""
+"""Tells the trials of a search apart: they have the same command and place, but their trainers get
+other values.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,10 @@ class HyperparameterHashes:
     is_automatic: bool = False
 
     def must_match(self, world_size: int) -> bool:
-        """Return whether a state with other values is refused. Several ranks only warn, because a value may differ on just one."""
+        """Return whether a state with other values is refused.
+
+        Several ranks only warn, because a value may differ on just one.
+        """
         return self.is_automatic and world_size == 1
 
     def add(self, **readers: Callable[[], object]) -> HyperparameterHashes:
@@ -29,11 +36,15 @@ class HyperparameterHashes:
             with suppress(Exception):
                 values = read()
                 if values:
-                    groups.append(f"{name}:{blake2b(ascii(values).encode(), digest_size=4).hexdigest()}")
+                    groups.append(
+                        f"{name}:{blake2b(ascii(values).encode(), digest_size=4).hexdigest()}"
+                    )
         return replace(self, hashes=" ".join(groups))
 
 
 def find_differences(hashes: str, others: str) -> list[str]:
     """Return the names of the groups that both have, with different values."""
-    first, second = ({group.partition(":")[0]: group for group in text.split()} for text in (hashes, others))
+    first, second = (
+        {group.partition(":")[0]: group for group in text.split()} for text in (hashes, others)
+    )
     return [name for name, group in first.items() if second.get(name, group) != group]

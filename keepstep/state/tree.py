@@ -1,8 +1,10 @@
 """Converts training state to a JSON skeleton and a flat list of arrays, and back, exactly.
 
-State is a tree of dict, OrderedDict, Counter (with str or int keys, in order), list, tuple, None, bool, int, float, str, bytes, NumPy
-scalars, NumPy arrays and dense torch tensors. ``unflatten_tree(*flatten(x))`` equals ``x`` in every bit and type, except that tensors come
-back detached, contiguous and on the CPU. Nothing is pickled. Equal trees give equal paths in the same order on all ranks.
+State is a tree of dict, OrderedDict, Counter (with str or int keys, in order), list, tuple, None,
+bool, int, float, str, bytes, NumPy scalars, NumPy arrays and dense torch tensors.
+``unflatten_tree(*flatten(x))`` equals ``x`` in every bit and type, except that tensors come back
+detached, contiguous and on the CPU. Nothing is pickled. Equal trees give equal paths in the same
+order on all ranks.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 MAPPINGS: dict[str, type] = {"d": dict, "o": OrderedDict, "c": Counter}
 _TAGS = {kind: tag for tag, kind in MAPPINGS.items()}
 _SCALARS_AND_LISTS = SCALARS | {list}
-_NO_FLATTEN = "Convert it to a plain dense tensor first, or give its class __tensor_flatten__ and use `framework: pytorch`"
+_NO_FLATTEN = (
+    "Convert it to a plain dense tensor first, or give its class __tensor_flatten__ and use "
+    "`framework: pytorch`"
+)
 
 # Element types of the safetensors format. Other types are stored as bytes (U8), with their name in
 # our own table.
@@ -50,7 +55,9 @@ SAFETENSORS_TYPES = {
 # The element types that a checkpoint may name. NumPy's own names end with their bytes, the others
 # have their bits.
 _NUMPY_TYPE = re.compile(r"[<>|](?:b1|[iu][1248]|f(?:2|4|8|16)|c(?:8|16|32))")
-_NAMED_TYPE = re.compile(r"bool|(?:u?int|b?float|b?complex|bits)([1-8]|16|32|64|128)(?:x[248]|_e[0-9]m[a-z0-9_]+)?")
+_NAMED_TYPE = re.compile(
+    r"bool|(?:u?int|b?float|b?complex|bits)([1-8]|16|32|64|128)(?:x[248]|_e[0-9]m[a-z0-9_]+)?"
+)
 
 
 class StateError(Exception):
@@ -58,16 +65,30 @@ class StateError(Exception):
 
 
 class StateUnavailable(StateError):
-    """The state to resume from can no longer be read. The script is not to blame, and another state may work."""
+    """The state to resume from can no longer be read.
+
+    The script is not to blame, and another state may work.
+    """
 
 
 # What reading an unusual object may raise. Faults of a device or a disk are not among them.
-CAPTURE_ERRORS = (StateError, AttributeError, LookupError, NotImplementedError, TypeError, ValueError)
+CAPTURE_ERRORS = (
+    StateError,
+    AttributeError,
+    LookupError,
+    NotImplementedError,
+    TypeError,
+    ValueError,
+)
 
 
 @dataclass(frozen=True, slots=True)
 class LeafSpec:
-    """One array. ``kind`` is "numpy", "scalar" (a NumPy scalar) or "torch". ``dtype`` is the library's own name. ``size`` is in bytes."""
+    """One array.
+
+    ``kind`` is "numpy", "scalar" (a NumPy scalar) or "torch". ``dtype`` is the library's own name.
+    ``size`` is in bytes.
+    """
 
     path: str
     kind: str
@@ -78,20 +99,26 @@ class LeafSpec:
 
 @dataclass(frozen=True, slots=True)
 class PackedArrays:
-    """Stands for a dict of arrays that is slow to build, and that ``unpack`` returns. Dicts of equal ``form`` differ only in their arrays.
+    """Stands for a dict of arrays that is slow to build, and that ``unpack`` returns.
 
-    ``arrays`` are in the order of ``flatten_tree``. ``form`` is kept, so it must not hold one."""
+    Dicts of equal ``form`` differ only in their arrays.
+
+    ``arrays`` are in the order of ``flatten_tree``. ``form`` is kept, so it must not hold one.
+    """
 
     arrays: list[Any]
     form: Any
     unpack: Callable[[], dict[Any, Any]]
 
 
-def flatten_tree(tree: Any, root: str = "", scalars: list[Any] | None = None) -> tuple[Any, list[tuple[str, Any]]]:
+def flatten_tree(
+    tree: Any, root: str = "", scalars: list[Any] | None = None
+) -> tuple[Any, list[tuple[str, Any]]]:
     """Return (skeleton of JSON values, arrays with their paths).
 
-    If a list ``scalars`` is given, scalars and lists of scalars are appended to it, and the skeleton has only the structure;
-    ``fill_skeleton`` puts them back. Raises StateError naming the path and type of a value that cannot be saved.
+    If a list ``scalars`` is given, scalars and lists of scalars are appended to it, and the
+    skeleton has only the structure; ``fill_skeleton`` puts them back. Raises StateError naming the
+    path and type of a value that cannot be saved.
     """
     leaves: list[tuple[str, Any]] = []
     return _encode(tree, root, leaves, 0, scalars), leaves
@@ -100,7 +127,10 @@ def flatten_tree(tree: Any, root: str = "", scalars: list[Any] | None = None) ->
 def are_scalars(values: Sequence[Any]) -> bool:
     """Whether each value is a scalar or a list of scalars."""
     types = set(map(type, values))
-    return types <= SCALARS or (types <= _SCALARS_AND_LISTS and all(SCALARS.issuperset(map(type, v)) for v in values if type(v) is list))
+    return types <= SCALARS or (
+        types <= _SCALARS_AND_LISTS
+        and all(SCALARS.issuperset(map(type, v)) for v in values if type(v) is list)
+    )
 
 
 def bytes_node(value: bytes) -> dict[str, str]:
@@ -118,7 +148,9 @@ def encode_scalars(scalars: Sequence[Any]) -> str:
         try:
             return json.dumps([_encode(value, "", [], 0, None) for value in scalars])
         except ValueError as error:
-            raise StateError(f"state: a number cannot be saved: {error}. Store very large numbers as strings") from error
+            raise StateError(
+                f"state: a number cannot be saved: {error}. Store very large numbers as strings"
+            ) from error
 
 
 def fill_skeleton(skeleton: Any, scalars: Sequence[Any]) -> Any:
@@ -132,31 +164,51 @@ def fill_skeleton(skeleton: Any, scalars: Sequence[Any]) -> Any:
         return scalars[body]
     if tag in ("a", "b", "f"):
         return skeleton
-    return {tag: fill_skeleton(body, scalars) if tag == "t" else [[key, fill_skeleton(node, scalars)] for key, node in body]}
+    return {
+        tag: fill_skeleton(body, scalars)
+        if tag == "t"
+        else [[key, fill_skeleton(node, scalars)] for key, node in body]
+    }
 
 
 def unflatten_tree(skeleton: Any, leaves: Sequence[Any]) -> Any:
-    """Rebuild the tree from ``leaves`` in the order of ``flatten_tree``. Raises StateError if the skeleton is invalid."""
+    """Rebuild the tree from ``leaves`` in the order of ``flatten_tree``.
+
+    Raises StateError if the skeleton is invalid.
+    """
     try:
         return _decode(skeleton, dict(enumerate(leaves)))
     except (KeyError, IndexError, TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise StateError(f"the description of the saved state is invalid: {type(error).__name__}: {error}") from error
+        raise StateError(
+            f"the description of the saved state is invalid: {type(error).__name__}: {error}"
+        ) from error
 
 
 def describe_leaf(path: str, leaf: Any) -> LeafSpec:
     """Describe an array. Raises StateError if its element type or layout cannot be saved."""
     if is_torch_tensor(leaf):
         _check_torch(path, leaf)
-        return LeafSpec(path, "torch", str(leaf.dtype)[6:], tuple(leaf.shape), leaf.numel() * leaf.element_size())
+        return LeafSpec(
+            path,
+            "torch",
+            str(leaf.dtype)[6:],
+            tuple(leaf.shape),
+            leaf.numel() * leaf.element_size(),
+        )
     kind = "numpy" if hasattr(leaf, "__setitem__") else "scalar"
     return LeafSpec(path, kind, _numpy_name(path, leaf.dtype), tuple(leaf.shape), leaf.nbytes)
 
 
 def check_spec(spec: LeafSpec) -> None:
-    """Raise ValueError or TypeError unless ``describe_leaf`` can have returned it. Its shape and type decide what a restore allocates."""
+    """Raise ValueError or TypeError unless ``describe_leaf`` can have returned it.
+
+    Its shape and type decide what a restore allocates.
+    """
     if type(spec.path) is not str or spec.kind not in ("numpy", "scalar", "torch"):
         raise ValueError("an array has no path or no kind")
-    if len(spec.shape) > MAX_DEPTH or not all(type(number) is int and 0 <= number < 1 << 63 for number in (spec.size, *spec.shape)):
+    if len(spec.shape) > MAX_DEPTH or not all(
+        type(number) is int and 0 <= number < 1 << 63 for number in (spec.size, *spec.shape)
+    ):
         raise ValueError(f"{spec.path!r} has an invalid shape or size")
     if math.prod(spec.shape) * _element_bytes(spec) != spec.size:
         raise ValueError(f"the size of {spec.path!r} does not fit its shape")
@@ -197,13 +249,19 @@ def safetensors_type(spec: LeafSpec) -> str | None:
     """Return the element type's name in the safetensors format, or None."""
     name = spec.dtype
     if spec.kind != "torch":
-        name = name.removeprefix("ml_dtypes.") if name.startswith("ml_dtypes.") else _native_name(name)
+        name = (
+            name.removeprefix("ml_dtypes.") if name.startswith("ml_dtypes.") else _native_name(name)
+        )
     return SAFETENSORS_TYPES.get(name)
 
 
-def _encode(value: Any, path: str, leaves: list[tuple[str, Any]], depth: int, scalars: list[Any] | None) -> Any:
+def _encode(
+    value: Any, path: str, leaves: list[tuple[str, Any]], depth: int, scalars: list[Any] | None
+) -> Any:
     kind = type(value)
-    if scalars is not None and (kind in SCALARS or (kind is list and SCALARS.issuperset(map(type, value)))):
+    if scalars is not None and (
+        kind in SCALARS or (kind is list and SCALARS.issuperset(map(type, value)))
+    ):
         scalars.append(value)
         return {"v": len(scalars) - 1}
     if kind is bytes:
@@ -214,16 +272,31 @@ def _encode(value: Any, path: str, leaves: list[tuple[str, Any]], depth: int, sc
         leaves.append((path, value))
         return {"a": len(leaves) - 1}
     if depth > MAX_DEPTH:
-        raise StateError(f"state at {path[:80]}...: nested deeper than {MAX_DEPTH} levels, or contains itself. Save a flatter structure")
+        raise StateError(
+            f"state at {path[:80]}...: nested deeper than {MAX_DEPTH} levels, or contains itself. "
+            "Save a flatter structure"
+        )
     if kind is PackedArrays:
         return _encode(value.unpack(), path, leaves, depth, scalars)
     if kind in _TAGS:
         scalars = None if SHARDED in value else scalars  # where a shard lies is structure
-        return {_TAGS[kind]: [[key, _encode(item, _join(path, key), leaves, depth + 1, scalars)] for key, item in value.items()]}
+        return {
+            _TAGS[kind]: [
+                [key, _encode(item, _join(path, key), leaves, depth + 1, scalars)]
+                for key, item in value.items()
+            ]
+        }
     if kind is list:
-        return [_encode(item, f"{path}/{i}", leaves, depth + 1, scalars) for i, item in enumerate(value)]
+        return [
+            _encode(item, f"{path}/{i}", leaves, depth + 1, scalars) for i, item in enumerate(value)
+        ]
     if kind is tuple:
-        return {"t": [_encode(item, f"{path}/{i}", leaves, depth + 1, scalars) for i, item in enumerate(value)]}
+        return {
+            "t": [
+                _encode(item, f"{path}/{i}", leaves, depth + 1, scalars)
+                for i, item in enumerate(value)
+            ]
+        }
     raise StateError(
         f"state at {path or '/'}: a {kind.__module__}.{kind.__qualname__} cannot be saved. "
         "Use only arrays, numbers, strings, bytes, None, dict, list and tuple"
@@ -257,7 +330,10 @@ def _join(path: str, key: Any) -> str:
         return f"{path}/{key}"
     if type(key) is int:
         return f"{path}/#{key}"
-    raise StateError(f"state at {path or '/'}: a key of type {type(key).__qualname__} cannot be saved. Use str or int keys")
+    raise StateError(
+        f"state at {path or '/'}: a key of type {type(key).__qualname__} cannot be saved. "
+        "Use str or int keys"
+    )
 
 
 _array_types: set[type] = set()
@@ -267,7 +343,9 @@ def is_array(value: Any, kind: type) -> bool:
     if kind in _array_types:
         return True
     np = sys.modules.get("numpy")
-    if is_torch_tensor(value) or (np is not None and (kind is np.ndarray or isinstance(value, np.generic))):
+    if is_torch_tensor(value) or (
+        np is not None and (kind is np.ndarray or isinstance(value, np.generic))
+    ):
         _array_types.add(kind)
         return True
     return False
@@ -276,12 +354,24 @@ def is_array(value: Any, kind: type) -> bool:
 def _check_torch(path: str, tensor: Any) -> None:
     import torch
 
-    if tensor.layout is not torch.strided or tensor.is_quantized or (tensor.dtype.is_complex and tensor.is_conj()):
-        raise StateError(f"state at {path}: a {tensor.layout} tensor cannot be saved. Convert it to a plain dense tensor first")
+    if (
+        tensor.layout is not torch.strided
+        or tensor.is_quantized
+        or (tensor.dtype.is_complex and tensor.is_conj())
+    ):
+        raise StateError(
+            f"state at {path}: a {tensor.layout} tensor cannot be saved. "
+            "Convert it to a plain dense tensor first"
+        )
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
         raise StateError(
-            f"state at {path}: a {type(tensor).__module__}.{type(tensor).__qualname__} cannot be saved. "
-            + ("Pass its module or optimizer as a part" if hasattr(tensor, "device_mesh") else _NO_FLATTEN)
+            f"state at {path}: a {type(tensor).__module__}.{type(tensor).__qualname__} cannot be "
+            "saved. "
+            + (
+                "Pass its module or optimizer as a part"
+                if hasattr(tensor, "device_mesh")
+                else _NO_FLATTEN
+            )
         )
 
 
@@ -289,7 +379,9 @@ def _numpy_name(path: str, dtype: Any) -> str:
     if dtype.type.__module__ == "ml_dtypes":
         return f"ml_dtypes.{dtype.name}"
     if dtype.kind not in "biufc":
-        raise StateError(f"state at {path}: an array of {dtype} cannot be saved. Use a numeric or bool type")
+        raise StateError(
+            f"state at {path}: an array of {dtype} cannot be saved. Use a numeric or bool type"
+        )
     name: str = dtype.str
     return name
 

@@ -1,4 +1,7 @@
-"""Reads limits and counters of a process's cgroups, v1 and v2. Values that cannot be read count as missing; nothing raises."""
+"""Reads limits and counters of a process's cgroups, v1 and v2.
+
+Values that cannot be read count as missing; nothing raises.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,21 @@ def find_memory_cgroups(pid: int) -> list[Path]:
 
 
 def find_cgroups(pid: int, controller: str) -> list[Path]:
-    """Return the cgroup folders of a process, innermost first. Inside a container, host paths are hidden and its own group is the root."""
+    """Return the cgroup folders of a process, innermost first.
+
+    Inside a container, host paths are hidden and its own group is the root.
+    """
     found: list[Path] = []
     with contextlib.suppress(OSError):
         for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
-            root = ROOT / controller if controller in controllers.split(",") else ROOT if controllers == "" else None
+            root = (
+                ROOT / controller
+                if controller in controllers.split(",")
+                else ROOT
+                if controllers == ""
+                else None
+            )
             if root is not None:
                 own = root / path.strip("/")
                 found += [folder for folder in (own, *own.parents) if folder.is_relative_to(root)]
@@ -42,14 +54,20 @@ def cpu_limits(folders: Iterable[Path]) -> Iterator[float]:
     for folder in folders:
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
             with contextlib.suppress(OSError, ValueError):  # "max" and -1 mean no limit
-                quota, period = (int(word) for name in names for word in (folder / name).read_text().split())
+                quota, period = (
+                    int(word) for name in names for word in (folder / name).read_text().split()
+                )
                 if quota > 0:
                     yield quota / period
 
 
 def memory_folder(pid: int) -> Path | None:
     """Return the closest cgroup of a process that counts out-of-memory kills."""
-    counted = (f for f in find_memory_cgroups(pid) if (f / "memory.oom_control").exists() or (f / "memory.events").exists())
+    counted = (
+        f
+        for f in find_memory_cgroups(pid)
+        if (f / "memory.oom_control").exists() or (f / "memory.events").exists()
+    )
     return next(counted, None)
 
 

@@ -1,4 +1,5 @@
-"""Finds how much memory is left for shared memory: in its folder, on the machine and in the process's cgroups.
+"""Finds how much memory is left for shared memory: in its folder, on the machine and in the
+process's cgroups.
 
 A limit that cannot be read is ignored.
 """
@@ -25,9 +26,13 @@ _NAMES = (
 def free_bytes(shm: Path, evict: bool = False, *, skip_own_cgroup: bool = False) -> int:
     """Return how many bytes can be added to ``shm`` now. Raises OSError if it does not exist.
 
-    ``evict``: also count the cached files that a cgroup still uses, which it would then have to read again.
-    ``skip_own_cgroup``: ignore the limit of this process's innermost cgroup."""
-    return min([shutil.disk_usage(shm).free, *_read_meminfo(), *_free_in_cgroups(evict, skip_own_cgroup)])
+    ``evict``: also count the cached files that a cgroup still uses, which it would then have to
+    read again.
+    ``skip_own_cgroup``: ignore the limit of this process's innermost cgroup.
+    """
+    return min(
+        [shutil.disk_usage(shm).free, *_read_meminfo(), *_free_in_cgroups(evict, skip_own_cgroup)]
+    )
 
 
 def free_memory() -> int:
@@ -36,22 +41,37 @@ def free_memory() -> int:
 
 
 def cgroup_percent() -> float:
-    """Return how much of its limit the fullest cgroup of this process uses, without cached files; 0 if there is no limit."""
+    """Return how much of its limit the fullest cgroup of this process uses, without cached files; 0
+    if there is no limit.
+    """
     shares = [0.0]
-    for folder, (limit, used, cached) in itertools.product(find_memory_cgroups(os.getpid()), _NAMES):
-        files = sum(read_counter(folder / "memory.stat", name) for name in (cached, cached.replace("inactive", "active")))
+    for folder, (limit, used, cached) in itertools.product(
+        find_memory_cgroups(os.getpid()), _NAMES
+    ):
+        files = sum(
+            read_counter(folder / "memory.stat", name)
+            for name in (cached, cached.replace("inactive", "active"))
+        )
         with contextlib.suppress(OSError, ValueError, ZeroDivisionError):
-            shares.append((int((folder / used).read_text()) - files) / int((folder / limit).read_text()))
+            shares.append(
+                (int((folder / used).read_text()) - files) / int((folder / limit).read_text())
+            )
     return 100 * max(shares)
 
 
 def fullest_percent(shm: Path) -> float:
-    """Return how full the fullest of these is: the file system of ``shm``, the machine's memory, and the process's cgroups."""
+    """Return how full the fullest of these is: the file system of ``shm``, the machine's memory,
+    and the process's cgroups.
+    """
     shares = [0.0]
     with contextlib.suppress(OSError, ZeroDivisionError):
         usage = shutil.disk_usage(shm)
         shares.append(usage.used / usage.total)
-    shares += [1 - available / total for available in _read_meminfo() for total in _read_meminfo("MemTotal")]
+    shares += [
+        1 - available / total
+        for available in _read_meminfo()
+        for total in _read_meminfo("MemTotal")
+    ]
     return max(100 * max(shares), cgroup_percent())
 
 
@@ -73,6 +93,10 @@ def _free_in_cgroup(folder: Path, evict: bool) -> list[int]:
     for limit, used, cached in _NAMES:
         with contextlib.suppress(OSError, ValueError):  # "max" means no limit
             left = int((folder / limit).read_text()) - int((folder / used).read_text())
-            active = read_counter(folder / "memory.stat", cached.replace("inactive", "active")) if evict else 0
+            active = (
+                read_counter(folder / "memory.stat", cached.replace("inactive", "active"))
+                if evict
+                else 0
+            )
             return [max(0, left + active + read_counter(folder / "memory.stat", cached))]
     return []

@@ -1,4 +1,7 @@
-"""Read, adopt and end the processes below this one. Uses only /proc, because a job's interpreter may lack psutil."""
+"""Read, adopt and end the processes below this one.
+
+Uses only /proc, because a job's interpreter may lack psutil.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ _PR_GET_CHILD_SUBREAPER = 37
 
 
 def adopt_orphans() -> frozenset[int]:
-    """Make this process the parent of every orphan below it. Returns the children that it already has."""
+    """Make this process the parent of every orphan below it.
+
+    Returns the children that it already has.
+    """
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     return frozenset(list_children())
 
@@ -35,9 +41,11 @@ def suspend_adoption() -> Iterator[None]:
 
 
 def end_orphans(own: Collection[int], wait_s: float = 5.0) -> None:
-    """Send SIGKILL to all descendants of this process, except its children in ``own`` and theirs, until none is left.
+    """Send SIGKILL to all descendants of this process, except its children in ``own`` and theirs,
+    until none is left.
 
-    Unlike a search for a job's mark, this finds processes that cleared their environment."""
+    Unlike a search for a job's mark, this finds processes that cleared their environment.
+    """
     deadline = time.monotonic() + wait_s
     while (orphans := set(list_children()) - set(own)) and time.monotonic() < deadline:
         for pid in [*orphans, *(p for orphan in orphans for p in list_descendants(orphan))]:
@@ -55,7 +63,10 @@ def send_signal(pid: int, number: int) -> None:
 
 
 def list_children(pid: int | str = "self") -> list[int]:
-    """Return the pids of a process's children, from all of its threads. Raises OSError if it is gone."""
+    """Return the pids of a process's children, from all of its threads.
+
+    Raises OSError if it is gone.
+    """
     found: list[int] = []
     for task in os.listdir(f"/proc/{pid}/task"):
         with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{task}/children", "rb") as file:

@@ -1,4 +1,5 @@
-"""Asks the kernel about TCP sockets on this machine: who owns the other end of a connection, and what is connected to a port.
+"""Asks the kernel about TCP sockets on this machine: who owns the other end of a connection, and
+what is connected to a port.
 
 Sources: sock_diag(7) for the netlink request, proc(5) for the tables.
 """
@@ -42,7 +43,10 @@ class TcpSocket:
 
 
 def to_endpoint(name: Any) -> TcpEndpoint:
-    """Convert the result of ``getsockname`` or ``getpeername``. An IPv4 address on an IPv6 socket becomes a plain one."""
+    """Convert the result of ``getsockname`` or ``getpeername``.
+
+    An IPv4 address on an IPv6 socket becomes a plain one.
+    """
     address = ip_address(name[0].partition("%")[0] if isinstance(name[0], str) else name[0])
     return getattr(address, "ipv4_mapped", None) or address, name[1]
 
@@ -50,7 +54,9 @@ def to_endpoint(name: Any) -> TcpEndpoint:
 def find_socket(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
     """Return the connected socket with these ends; None if it is not on this machine."""
     if not _has_sock_diag():
-        return next((one for one in iter_tcp_sockets() if (one.local, one.remote) == (local, remote)), None)
+        return next(
+            (one for one in iter_tcp_sockets() if (one.local, one.remote) == (local, remote)), None
+        )
     found = _ask_kernel(local, remote)
     # Without a match, the kernel answers with a listener at that port.
     return None if found is None or found.state == LISTEN else found
@@ -58,20 +64,31 @@ def find_socket(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
 
 @functools.cache
 def _has_sock_diag() -> bool:
-    """A kernel without the module answers as if the socket did not exist, so ask for one that does."""
+    """A kernel without the module answers as if the socket did not exist, so ask for one
+    that does.
+    """
     with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", 0)) as known:
         return _ask_kernel(to_endpoint(known.getsockname()), (IPv4Address(0), 0)) is not None
     return False
 
 
 def _ask_kernel(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
-    """Look up one socket. The tables would take milliseconds on a large machine. Raises OSError if the kernel has no sock_diag."""
+    """Look up one socket.
+
+    The tables would take milliseconds on a large machine. Raises OSError if the kernel has no
+    sock_diag.
+    """
     family = socket.AF_INET if local[0].version == 4 else socket.AF_INET6
     request = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, 0xFFFFFFFF)  # in any state
     # Any interface, no cookie.
-    request += struct.pack("!HH16s16sIq", local[1], remote[1], local[0].packed, remote[0].packed, 0, -1)
+    request += struct.pack(
+        "!HH16s16sIq", local[1], remote[1], local[0].packed, remote[0].packed, 0, -1
+    )
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
-        kernel.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0) + request)
+        kernel.send(
+            _HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0)
+            + request
+        )
         answer = kernel.recv(8192)
     if _HEADER.unpack_from(answer)[1] == _NLMSG_ERROR:
         code = -struct.unpack_from("=i", answer, _HEADER.size)[0]
@@ -86,18 +103,35 @@ def iter_tcp_sockets() -> Iterator[TcpSocket]:
     """Yield all TCP sockets of this machine."""
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with contextlib.suppress(FileNotFoundError), open(table) as rows:
-            for _, local, remote, state, _, _, _, user, _, inode, *_ in map(str.split, list(rows)[1:]):
-                yield TcpSocket(_parse_endpoint(local), _parse_endpoint(remote), int(state, 16), int(user) if inode != "0" else None)
+            for _, local, remote, state, _, _, _, user, _, inode, *_ in map(
+                str.split, list(rows)[1:]
+            ):
+                yield TcpSocket(
+                    _parse_endpoint(local),
+                    _parse_endpoint(remote),
+                    int(state, 16),
+                    int(user) if inode != "0" else None,
+                )
 
 
 def _parse_endpoint(text: str) -> TcpEndpoint:
     """The tables show an address as 32-bit words in the machine's byte order."""
     words, _, port = text.partition(":")
-    return to_endpoint((b"".join(struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8)), int(port, 16)))
+    return to_endpoint(
+        (
+            b"".join(
+                struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8)
+            ),
+            int(port, 16),
+        )
+    )
 
 
 def iter_own_sockets() -> Iterator[socket.socket]:
-    """Yield a copy of each TCP socket of this process, including those of native libraries. It is closed when the next one is due."""
+    """Yield a copy of each TCP socket of this process, including those of native libraries.
+
+    It is closed when the next one is due.
+    """
     for name in os.listdir("/proc/self/fd"):
         try:
             # Closing a copy of a file's descriptor would release the process's locks on it, so copy
@@ -106,7 +140,9 @@ def iter_own_sockets() -> Iterator[socket.socket]:
                 continue
             # Without the flag, a default timeout that the script has set would make the library's
             # socket non-blocking.
-            copy = socket.socket(-1, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(int(name)))
+            copy = socket.socket(
+                -1, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(int(name))
+            )
         except OSError:
             continue
         with copy:
@@ -119,19 +155,35 @@ def iter_own_sockets() -> Iterator[socket.socket]:
 
 def is_own_address(address: IpAddress) -> bool:
     """Whether the address belongs to this machine."""
-    with contextlib.suppress(OSError), socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as one:
+    with (
+        contextlib.suppress(OSError),
+        socket.socket(
+            socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM
+        ) as one,
+    ):
         # Fails for other machines, unless the operator has set ip_nonlocal_bind.
         one.bind((str(address), 0))
         if address.version == 4 and not address.is_loopback:
             with open("/proc/net/fib_trie") as routes:
-                return re.search(rf" {re.escape(str(address))}\n(?: +/.*\n)*? +/32 host LOCAL", routes.read()) is not None
+                return (
+                    re.search(
+                        rf" {re.escape(str(address))}\n(?: +/.*\n)*? +/32 host LOCAL", routes.read()
+                    )
+                    is not None
+                )
         return True
     return False
 
 
 def was_reset(one: socket.socket) -> bool:
-    """Whether the other end has aborted. What it sent before can still be read, but its port may belong to someone else by now."""
-    return one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] not in (ESTABLISHED, CLOSE_WAIT)
+    """Whether the other end has aborted.
+
+    What it sent before can still be read, but its port may belong to someone else by now.
+    """
+    return one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] not in (
+        ESTABLISHED,
+        CLOSE_WAIT,
+    )
 
 
 def is_listening(one: socket.socket) -> bool:

@@ -6,9 +6,13 @@ from keepstep.verification.sketch import ReadingKind, StateSample, readings_equa
 
 
 class NanWatch:
-    """An array that has NaN in its first sample may hold it on purpose. So may a buffer, and so may any array hold infinity.
+    """An array that has NaN in its first sample may hold it on purpose.
 
-    ``follows_nan``: the restored state or the stage before was ruined, so NaN in the first sample is not on purpose."""
+    So may a buffer, and so may any array hold infinity.
+
+    ``follows_nan``: the restored state or the stage before was ruined, so NaN in the first sample
+    is not on purpose.
+    """
 
     def __init__(self, follows_nan: bool = False) -> None:
         self._follows_nan = follows_nan
@@ -20,8 +24,17 @@ class NanWatch:
     def is_ruined(self, sample: StateSample) -> bool | None:
         """Return None if the sample proves nothing."""
         floats = {path: reading for path, reading in sample.items() if reading.epsilon}
-        weights = {path: reading for path, reading in floats.items() if reading.kind is ReadingKind.WEIGHT}
-        counts = self._count_nan(weights or {path: reading for path, reading in floats.items() if reading.kind is ReadingKind.ARRAY})
+        weights = {
+            path: reading for path, reading in floats.items() if reading.kind is ReadingKind.WEIGHT
+        }
+        counts = self._count_nan(
+            weights
+            or {
+                path: reading
+                for path, reading in floats.items()
+                if reading.kind is ReadingKind.ARRAY
+            }
+        )
         if self._follows_nan and counts:
             self._follows_nan, self._ruined = False, {path for path in counts if counts[path]}
         restored = {path for path in self._ruined if counts.get(path) == 0}
@@ -34,7 +47,9 @@ class NanWatch:
 
     def _judge(self, counts: dict[str, int], are_weights: bool) -> bool | None:
         if are_weights:
-            return any(counts.get(path) for path in self._clean) or self._is_mostly_nan(counts, set(counts))
+            return any(counts.get(path) for path in self._clean) or self._is_mostly_nan(
+                counts, set(counts)
+            )
         # A plain tree does not say which arrays are weights. Those that train are most of those
         # that change.
         paths = self._trained or self._clean
@@ -55,4 +70,6 @@ class NanWatch:
         return counts
 
     def _is_mostly_nan(self, counts: dict[str, int], paths: set[str]) -> bool:
-        return 2 * sum(counts.get(path, 0) for path in paths) > sum(len(self._first[path].values) for path in paths)
+        return 2 * sum(counts.get(path, 0) for path in paths) > sum(
+            len(self._first[path].values) for path in paths
+        )

@@ -1,4 +1,7 @@
-"""Reads fixed elements of live arrays. It never starts a collective, and for torch it never waits for a device."""
+"""Reads fixed elements of live arrays.
+
+It never starts a collective, and for torch it never waits for a device.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ ELEMENTS = RUNS * RUN_LENGTH  # of an array
 
 
 class LateSample:
-    """A sample whose values may still be on their way from a device. Raises what the frameworks raise."""
+    """A sample whose values may still be on their way from a device.
+
+    Raises what the frameworks raise.
+    """
 
     def __init__(self, leaves: SelectedLeaves) -> None:
         self._sample: StateSample = {}
@@ -34,7 +40,9 @@ class LateSample:
                     tensors.setdefault((taken.device, taken.dtype), {})[path] = taken
                     self._sample[path] = SampleReading(kind, None, _find_epsilon(taken.dtype))
             elif (values := _take_other(leaf)) is not None:
-                self._sample[path] = SampleReading(kind, values.real.astype(float), _find_epsilon(values.dtype))
+                self._sample[path] = SampleReading(
+                    kind, values.real.astype(float), _find_epsilon(values.dtype)
+                )
         for alike in tensors.values():
             self._download(alike)
 
@@ -71,11 +79,16 @@ class LateSample:
 
 @lru_cache(maxsize=256)
 def _find_places(size: int, device: Any = None) -> Any:
-    """Return flat indices, as a torch tensor if there is a ``device``. They are computed there, because an upload would wait."""
+    """Return flat indices, as a torch tensor if there is a ``device``.
+
+    They are computed there, because an upload would wait.
+    """
     import numpy as np
 
     count = min(size, ELEMENTS)
-    numbers = np.arange(count) if device is None else sys.modules["torch"].arange(count, device=device)
+    numbers = (
+        np.arange(count) if device is None else sys.modules["torch"].arange(count, device=device)
+    )
     if size <= ELEMENTS:
         return numbers
     run = numbers // RUN_LENGTH
@@ -91,7 +104,9 @@ def _find_epsilon(dtype: Any) -> float:
 
     if not isinstance(dtype, np.dtype):
         return float(sys.modules["torch"].finfo(dtype).eps) if dtype.is_floating_point else 0.0
-    return float(sys.modules.get("ml_dtypes", np).finfo(dtype).eps) if "float" in dtype.name else 0.0
+    return (
+        float(sys.modules.get("ml_dtypes", np).finfo(dtype).eps) if "float" in dtype.name else 0.0
+    )
 
 
 def _take_torch(tensor: Any) -> Any:
@@ -108,7 +123,9 @@ def _take_torch(tensor: Any) -> Any:
     places = _find_places(tensor.numel(), tensor.device)
     try:
         # FSDP frees what it has gathered.
-        if not tensor.data_ptr() or (tensor.storage_offset() and not tensor.untyped_storage().size()):
+        if not tensor.data_ptr() or (
+            tensor.storage_offset() and not tensor.untyped_storage().size()
+        ):
             return None
         if tensor.dtype is torch.float32 and (data := host_bytes(tensor)):
             return np.frombuffer(data, np.float32).take(_find_places(tensor.numel()))
@@ -128,14 +145,22 @@ def _take_other(array: Any) -> Any:
         if "CPU" not in array.device:
             array = tf.gather(tf.reshape(array, [-1]), _find_places(array.shape.num_elements()))
         array = np.asarray(array)
-    return None if array.dtype.hasobject or array.dtype.kind == "S" else array.flat[_find_places(array.size)]
+    return (
+        None
+        if array.dtype.hasobject or array.dtype.kind == "S"
+        else array.flat[_find_places(array.size)]
+    )
 
 
 def _take_jax(array: Any) -> Any:
     import numpy as np
 
     jax = sys.modules["jax"]
-    if array.is_deleted() or not array.sharding.addressable_devices or jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key):
+    if (
+        array.is_deleted()
+        or not array.sharding.addressable_devices
+        or jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key)
+    ):
         return None
     shard = array.addressable_data(0)
     if shard.size > ELEMENTS and jax.default_backend() != "cpu":
@@ -147,4 +172,6 @@ def _take_jax(array: Any) -> Any:
 def compile_jax_take() -> Any:
     import numpy as np
 
-    return sys.modules["jax"].jit(lambda shard: shard[np.unravel_index(_find_places(shard.size), shard.shape)])
+    return sys.modules["jax"].jit(
+        lambda shard: shard[np.unravel_index(_find_places(shard.size), shard.shape)]
+    )

@@ -25,19 +25,29 @@ LARGE_MAPPING = 4096  # of such a one, we see only the first keys
 
 
 def pick_evenly(items: Sequence[_Item], count: int) -> list[_Item]:
-    """Return at most ``count`` evenly spaced items, with the first and the last. ``count`` is 2 or more."""
+    """Return at most ``count`` evenly spaced items, with the first and the last.
+
+    ``count`` is 2 or more.
+    """
     if len(items) <= count:
         return list(items)
     return [items[index * (len(items) - 1) // (count - 1)] for index in range(count)]
 
 
-def choose_arrays(arrays: Mapping[_Item, Any], kind: ReadingKind, count: int = MAJOR_ARRAYS) -> dict[_Item, ReadingKind]:
-    """Return the keys of ``count`` matrices as ``kind``, and those of a few other arrays. Without matrices, all arrays are alike."""
+def choose_arrays(
+    arrays: Mapping[_Item, Any], kind: ReadingKind, count: int = MAJOR_ARRAYS
+) -> dict[_Item, ReadingKind]:
+    """Return the keys of ``count`` matrices as ``kind``, and those of a few other arrays.
+
+    Without matrices, all arrays are alike.
+    """
     matrices = [key for key, array in arrays.items() if len(array.shape) > 1]
     others = [key for key, array in arrays.items() if len(array.shape) <= 1]
     if not matrices:
         return dict.fromkeys(pick_evenly(others, count), kind)
-    return dict.fromkeys(pick_evenly(matrices, count), kind) | dict.fromkeys(pick_evenly(others, MINOR_ARRAYS), ReadingKind.MINOR)
+    return dict.fromkeys(pick_evenly(matrices, count), kind) | dict.fromkeys(
+        pick_evenly(others, MINOR_ARRAYS), ReadingKind.MINOR
+    )
 
 
 def select_from_state(part: Any) -> SelectedLeaves:
@@ -50,7 +60,10 @@ def select_from_state(part: Any) -> SelectedLeaves:
         elif is_array(leaf):
             arrays[path] = leaf
     chosen = choose_arrays(arrays, ReadingKind.ARRAY, 2 * MAJOR_ARRAYS) if arrays else {}
-    return [*pick_evenly(numbers, NUMBERS), *((path, kind, arrays[path]) for path, kind in chosen.items())]
+    return [
+        *pick_evenly(numbers, NUMBERS),
+        *((path, kind, arrays[path]) for path, kind in chosen.items()),
+    ]
 
 
 def _walk(node: Any, path: str, depth: int, budget: int) -> Iterator[tuple[str, Any]]:
@@ -62,7 +75,12 @@ def _walk(node: Any, path: str, depth: int, budget: int) -> Iterator[tuple[str, 
     if isinstance(node, dict):
         children = list(islice(node.items(), LARGE_MAPPING))
     elif len(node) > NUMBERS:
-        children = [(0, node[0]), ("middle", node[len(node) // 2]), ("length", len(node)), (-1, node[-1])]
+        children = [
+            (0, node[0]),
+            ("middle", node[len(node) // 2]),
+            ("length", len(node)),
+            (-1, node[-1]),
+        ]
     else:
         children = list(enumerate(node))
     children = pick_evenly(children, min(MAX_KEYS, max(2, budget)))

@@ -23,7 +23,10 @@ class ReadingKind(StrEnum):
 
 
 class SampleReading(NamedTuple):
-    """``values``: a float, or a NumPy array with one axis. ``epsilon``: the relative spacing of its original type; 0 for integers."""
+    """``values``: a float, or a NumPy array with one axis.
+
+    ``epsilon``: the relative spacing of its original type; 0 for integers.
+    """
 
     kind: ReadingKind
     values: Any
@@ -43,7 +46,15 @@ def pack_sample(sample: StateSample) -> bytes:
     chunks = []
     for path, (kind, values, epsilon) in sample.items():
         chunks.append(_to_bytes(values))
-        rows.append((path, kind, epsilon, "d" if isinstance(values, float) else values.dtype.char, len(chunks[-1])))
+        rows.append(
+            (
+                path,
+                kind,
+                epsilon,
+                "d" if isinstance(values, float) else values.dtype.char,
+                len(chunks[-1]),
+            )
+        )
     return b"".join([_encode_rows(tuple(rows)), *chunks])
 
 
@@ -53,17 +64,23 @@ def _encode_rows(rows: tuple[Any, ...]) -> bytes:
 
 
 def unpack_sample(data: bytes) -> tuple[StateSample, bytes]:
-    """Return the first sample in ``data``, and the bytes after it. A float becomes an array. Raises ValueError, TypeError."""
+    """Return the first sample in ``data``, and the bytes after it.
+
+    A float becomes an array. Raises ValueError, TypeError.
+    """
     import numpy as np
 
     rows, rest = split_sample(data)
     return {
-        path: SampleReading(ReadingKind(kind), np.frombuffer(values, dtype), float(epsilon)) for path, kind, epsilon, dtype, values in rows
+        path: SampleReading(ReadingKind(kind), np.frombuffer(values, dtype), float(epsilon))
+        for path, kind, epsilon, dtype, values in rows
     }, rest
 
 
 def split_sample(data: bytes) -> tuple[list[tuple[Any, ...]], bytes]:
-    """Like ``unpack_sample``, but return rows of (path, kind, epsilon, type, bytes), which needs no NumPy."""
+    """Like ``unpack_sample``, but return rows of (path, kind, epsilon, type, bytes), which needs no
+    NumPy.
+    """
     line, _, data = data.partition(b"\n")
     rows = []
     rest = memoryview(data)
@@ -83,9 +100,18 @@ def _to_bytes(values: Any) -> bytes:
 
 
 def has_trained(before: StateSample, after: StateSample) -> bool:
-    """Return whether a weight has changed. If there are no weights, other arrays count, and without those, numbers."""
-    for kinds in (ReadingKind.WEIGHT,), (ReadingKind.ARRAY, ReadingKind.MINOR), (ReadingKind.NUMBER, ReadingKind.RATE):
+    """Return whether a weight has changed.
+
+    If there are no weights, other arrays count, and without those, numbers.
+    """
+    for kinds in (
+        (ReadingKind.WEIGHT,),
+        (ReadingKind.ARRAY, ReadingKind.MINOR),
+        (ReadingKind.NUMBER, ReadingKind.RATE),
+    ):
         paths = [path for path, reading in after.items() if reading.kind in kinds]
         if paths:
-            return any(path in before and not readings_equal(before[path], after[path]) for path in paths)
+            return any(
+                path in before and not readings_equal(before[path], after[path]) for path in paths
+            )
     return False

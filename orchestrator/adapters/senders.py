@@ -1,6 +1,7 @@
 """Sends one notice to one URL: to a webhook with httpx, to mail and chat with Apprise.
 
-Invariant: a URL is a secret, because most services put their token into it. So we pass on no text of a library or a receiver.
+Invariant: a URL is a secret, because most services put their token into it. So we pass on no text
+of a library or a receiver.
 """
 
 from __future__ import annotations
@@ -25,11 +26,17 @@ CHAT_CHARACTERS = 1500
 SUBJECT_CHARACTERS = 120
 # Users choose the names of jobs, and chat services read these characters as mentions and links.
 HARMLESS = str.maketrans({"<": "‹", ">": "›", "[": "(", "]": ")", "@": "@\u200b"})
-NO_APPRISE = "mail and chat need the package apprise; run `pip install 'keepstep[notices]'` on every server, and restart them"
+NO_APPRISE = (
+    "mail and chat need the package apprise; "
+    "run `pip install 'keepstep[notices]'` on every server, and restart them"
+)
 
 
 class DeliveryError(Exception):
-    """The text says why, without secrets. ``is_final``: the receiver would never accept this notice."""
+    """The text says why, without secrets.
+
+    ``is_final``: the receiver would never accept this notice.
+    """
 
     def __init__(self, text: str, is_final: bool = False) -> None:
         super().__init__(text)
@@ -53,7 +60,11 @@ def check_url(url: str) -> None:
 
 
 def send_notification(notice: Notification, url: str, secret: str | None = None) -> None:
-    """Send a notice. ``secret`` signs it for a webhook. Raises NotSent. A receiver that answers slowly enough can block this forever."""
+    """Send a notice.
+
+    ``secret`` signs it for a webhook. Raises NotSent. A receiver that answers slowly enough can
+    block this forever.
+    """
     _keep_urls_out_of_logs()
     try:
         if url_scheme(url) in WEBHOOKS:
@@ -73,18 +84,34 @@ def _keep_urls_out_of_logs() -> None:
 
 
 def _post(notice: Notification, url: str, secret: str | None) -> None:
-    at = datetime.fromtimestamp(notice.at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    at = (
+        datetime.fromtimestamp(notice.at, UTC)
+        .isoformat(timespec="milliseconds")
+        .replace("+00:00", "Z")
+    )
     # The webhooks of chat services read <...> as a mention or a link.
     text = html.escape(notice.text, quote=False)
-    about = {"node": notice.node, "job_id": notice.job_id, "project": notice.project, "others": notice.others}
+    about = {
+        "node": notice.node,
+        "job_id": notice.job_id,
+        "project": notice.project,
+        "others": notice.others,
+    }
     body = json.dumps({"id": notice.id, "at": at, "event": notice.event, "text": text, **about})
     now = datetime.now(UTC)
-    headers = {"content-type": "application/json", "webhook-id": notice.message_id, "webhook-timestamp": str(int(now.timestamp()))}
+    headers = {
+        "content-type": "application/json",
+        "webhook-id": notice.message_id,
+        "webhook-timestamp": str(int(now.timestamp())),
+    }
     if secret is not None:
         headers["webhook-signature"] = Webhook(secret).sign(notice.message_id, now, body)
     with httpx.stream("POST", url, content=body, headers=headers, timeout=TIMEOUT_S) as answer:
         if not answer.is_success:
-            raise DeliveryError(f"the receiver answered with status {answer.status_code}", answer.status_code in BAD_NOTICE)
+            raise DeliveryError(
+                f"the receiver answered with status {answer.status_code}",
+                answer.status_code in BAD_NOTICE,
+            )
 
 
 def _apprise(url: str) -> Any:
@@ -95,7 +122,12 @@ def _apprise(url: str) -> Any:
         raise DeliveryError(NO_APPRISE) from None
     _keep_urls_out_of_logs()
     asset = apprise.AppriseAsset(
-        app_id="KeepStep", app_desc="KeepStep", async_mode=False, image_url_mask="", image_url_logo="", http_redirects=False
+        app_id="KeepStep",
+        app_desc="KeepStep",
+        async_mode=False,
+        image_url_mask="",
+        image_url_logo="",
+        http_redirects=False,
     )
     try:
         # `add` would split the text into several URLs, which we have not checked.
@@ -103,9 +135,15 @@ def _apprise(url: str) -> Any:
     except Exception:
         service = None
     if service is None:
-        raise DeliveryError(f"is not a valid {url_scheme(url)}:// URL; compare it with Apprise's documentation for that service")
+        raise DeliveryError(
+            f"is not a valid {url_scheme(url)}:// URL; "
+            "compare it with Apprise's documentation for that service"
+        )
     if len(service) > 1:  # if one of them failed, each retry would reach the others again
-        raise DeliveryError(f"names {len(service)} recipients or channels, but a target has one; add a target for each, or use cc for mail")
+        raise DeliveryError(
+            f"names {len(service)} recipients or channels, but a target has one; "
+            "add a target for each, or use cc for mail"
+        )
     service.socket_connect_timeout = service.socket_read_timeout = TIMEOUT_S
     service.discovery = False  # with it, a Matrix server could name any other address
     return apprise.Apprise(service, asset=asset)
@@ -131,9 +169,15 @@ def _reason(log: str) -> str:
         return f"the service answered with status {status[1]}"
     code = re.search(r"\(([45]\d\d), b['\"]", log)
     if code:
-        return f"the mail server answered with code {code[1]}; check the login, the sender and the recipients"
+        return (
+            f"the mail server answered with code {code[1]}; "
+            "check the login, the sender and the recipients"
+        )
     if re.search("SSL|STARTTLS", log):
-        return "no encrypted connection was possible; check the service's certificate, and the port and mode in the URL"
+        return (
+            "no encrypted connection was possible; "
+            "check the service's certificate, and the port and mode in the URL"
+        )
     if "connection error" in log.lower():
         return "the service cannot be reached; check the host and port in the URL"
     return "the service did not accept the notice; check the token and the recipients in the URL"

@@ -1,4 +1,5 @@
-"""Encrypts the secrets of jobs and targets with Fernet (AES-128-CBC and HMAC-SHA256) and the server's keys.
+"""Encrypts the secrets of jobs and targets with Fernet (AES-128-CBC and HMAC-SHA256) and the
+server's keys.
 
 The first key encrypts and every key decrypts, so that keys can be rotated.
 """

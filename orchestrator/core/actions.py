@@ -1,4 +1,7 @@
-"""A plan: for each job one step that is saved atomically, followed by idempotent actions. PURE values."""
+"""A plan: for each job one step that is saved atomically, followed by idempotent actions.
+
+PURE values.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,9 @@ class GrantNodes:
 
 @dataclass(frozen=True)
 class EndGroup:
-    """Ask the coordinator to end its ranks, and to save their newest state to storage first if ``save``."""
+    """Ask the coordinator to end its ranks, and to save their newest state to storage first if
+    ``save``.
+    """
 
     job_id: str
     attempt: int
@@ -61,7 +66,9 @@ ReconcilerAction = CreateGroup | ReviseGroup | GrantNodes | EndGroup | RemoveGro
 
 @dataclass(frozen=True, slots=True)
 class JobUpdate:
-    """The decision about one job. ``job`` carries the version that was read; the store writes version + 1.
+    """The decision about one job.
+
+    ``job`` carries the version that was read; the store writes version + 1.
 
     ``changed`` is False if nothing needs saving. The actions run anyway.
     """
@@ -85,7 +92,12 @@ class JobUpdate:
     @property
     def explanation_only(self) -> bool:
         """Whether only the explanation of a waiting job changed, such as its queue position."""
-        return self.changed and self.job.state is JobState.PENDING and not self.events and not self.actions
+        return (
+            self.changed
+            and self.job.state is JobState.PENDING
+            and not self.events
+            and not self.actions
+        )
 
 
 @dataclass(frozen=True)

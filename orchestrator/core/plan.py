@@ -29,22 +29,33 @@ from orchestrator.core.scheduling.outcomes import JobPlacement
 
 
 def plan_jobs(
-    world: ClusterView, now: float, roots: StorageLayout, *, book_all: bool = False, resting: RestingJobs | None = None
+    world: ClusterView,
+    now: float,
+    roots: StorageLayout,
+    *,
+    book_all: bool = False,
+    resting: RestingJobs | None = None,
 ) -> ReconcilePlan:
     """Return what to save and do, given the ``world`` as observed at ``now`` (Unix seconds).
 
-    ``book_all``: also book the time of jobs without news, because their cluster is about to stop. ``resting``: what earlier plans
-    have left; this one updates it. Resting jobs get a step only if the scheduler has news for them."""
+    ``book_all``: also book the time of jobs without news, because their cluster is about to stop.
+    ``resting``: what earlier plans have left; this one updates it. Resting jobs get a step only if
+    the scheduler has news for them.
+    """
     resting = resting or RestingJobs()
     awake = resting.wake(world, now)
     orphaned = {job_id for job_id, _ in world.orphaned_groups}
     steps, broken = _decide_each(awake, world, orphaned, resting, now, roots)
-    waiting = [step.job for step in steps.values() if not step.changed and is_waiting_for_nodes(step.job)]
+    waiting = [
+        step.job for step in steps.values() if not step.changed and is_waiting_for_nodes(step.job)
+    ]
     decided = decide_queue(_apply_updates(world, awake, steps, broken), waiting, now, resting)
     woken = [resting.jobs[job_id] for job_id in decided.answers if job_id in resting.jobs]
     if woken:
         awake = tuple(sorted((*awake, *woken), key=attrgetter("created_at", "id")))
-        steps |= {job.id: JobUpdate(job, world.attempts.get(job.id), changed=False) for job in woken}
+        steps |= {
+            job.id: JobUpdate(job, world.attempts.get(job.id), changed=False) for job in woken
+        }
     broken |= _add_copies(steps, world, decided, now)
     steps |= _share_nodes(steps, world, decided, now, roots)
     stepped = [job for job in awake if job.id in steps]
@@ -56,15 +67,30 @@ def plan_jobs(
     owners = {job.id: job for job in awake if job.id in orphaned}
     return ReconcilePlan(
         steps=tuple(steps.values()),
-        look_again_at=min((step.job.look_again_at for step in steps.values() if step.job.look_again_at is not None), default=None),
-        sweep=tuple(spare_snapshots(RemoveGroup(*key), owners.get(key[0])) for key in sorted(world.orphaned_groups)),
+        look_again_at=min(
+            (
+                step.job.look_again_at
+                for step in steps.values()
+                if step.job.look_again_at is not None
+            ),
+            default=None,
+        ),
+        sweep=tuple(
+            spare_snapshots(RemoveGroup(*key), owners.get(key[0]))
+            for key in sorted(world.orphaned_groups)
+        ),
         broken=broken,
         demand=decided.demand,
     )
 
 
 def _decide_each(
-    jobs: Collection[Job], world: ClusterView, orphaned: Collection[str], resting: RestingJobs, now: float, roots: StorageLayout
+    jobs: Collection[Job],
+    world: ClusterView,
+    orphaned: Collection[str],
+    resting: RestingJobs,
+    now: float,
+    roots: StorageLayout,
 ) -> tuple[dict[str, JobUpdate], dict[str, str]]:
     """Return the steps before scheduling, and the errors, by job id."""
     steps: dict[str, JobUpdate] = {}
@@ -73,45 +99,84 @@ def _decide_each(
     for job in jobs:
         key = (job.id, job.attempt)
         if job.id in orphaned and key not in world.groups:  # wait until its stray group is removed
-            problem = next((text for (job_id, _), text in world.removal_problems.items() if job_id == job.id), None)
+            problem = next(
+                (text for (job_id, _), text in world.removal_problems.items() if job_id == job.id),
+                None,
+            )
             if problem is not None and job.state is JobState.PENDING:
-                steps[job.id] = inactive_jobs.wait_for_stray_group(job, world.attempts.get(job.id), problem, now)
+                steps[job.id] = inactive_jobs.wait_for_stray_group(
+                    job, world.attempts.get(job.id), problem, now
+                )
         elif job.id in resting.steady:
             steps[job.id] = resting.steady[job.id].step
         else:
             try:
                 must_leave = key in victims and has_overstayed(job, now)
-                steps[job.id] = update_snapshot_site(_decide(job, world, now, roots, must_leave), world.nodes, now)
+                steps[job.id] = update_snapshot_site(
+                    _decide(job, world, now, roots, must_leave), world.nodes, now
+                )
             except Exception as error:
-                broken[job.id] = f"KeepStep cannot decide what to do with this job and leaves it alone: {type(error).__name__}: {error}"
+                broken[job.id] = (
+                    "KeepStep cannot decide what to do with this job and leaves it alone: "
+                    f"{type(error).__name__}: {error}"
+                )
     return steps, broken
 
 
-def _add_copies(steps: dict[str, JobUpdate], world: ClusterView, decided: QueueDecision, now: float) -> dict[str, str]:
-    """Add the changes of copy holders to ``steps``. Return an error under an empty job id, because all jobs can go on without them."""
+def _add_copies(
+    steps: dict[str, JobUpdate], world: ClusterView, decided: QueueDecision, now: float
+) -> dict[str, str]:
+    """Add the changes of copy holders to ``steps``.
+
+    Return an error under an empty job id, because all jobs can go on without them.
+    """
     try:
-        steps.update(assign_holders(steps, world, decided.schedule.placed if decided.schedule else {}, now))
+        steps.update(
+            assign_holders(steps, world, decided.schedule.placed if decided.schedule else {}, now)
+        )
     except Exception as error:
-        return {"": f"KeepStep cannot choose copy holders and leaves them as they are: {type(error).__name__}: {error}"}
+        return {
+            "": (
+                "KeepStep cannot choose copy holders and leaves them as they are: "
+                f"{type(error).__name__}: {error}"
+            )
+        }
     return {}
 
 
-def _add_bookings(jobs: Iterable[Job], steps: dict[str, JobUpdate], world: ClusterView, now: float, at_once: bool) -> dict[str, str]:
-    """Add the bookings to ``steps``, and return errors by job id. A step whose booking fails stays valid."""
+def _add_bookings(
+    jobs: Iterable[Job], steps: dict[str, JobUpdate], world: ClusterView, now: float, at_once: bool
+) -> dict[str, str]:
+    """Add the bookings to ``steps``, and return errors by job id.
+
+    A step whose booking fails stays valid.
+    """
     nodes = {node.id: node for node in world.nodes or ()}
     errors = {}
     for job in jobs:
         try:
             view = world.groups.get((job.id, job.attempt))
             steps[job.id] = book_time(
-                steps[job.id], job, world.attempts.get(job.id), view, nodes, now, at_once, world.idle_gpus.get(job.id, {})
+                steps[job.id],
+                job,
+                world.attempts.get(job.id),
+                view,
+                nodes,
+                now,
+                at_once,
+                world.idle_gpus.get(job.id, {}),
             )
         except Exception as error:
-            errors[job.id] = f"KeepStep still manages this job, but cannot update its ledger: {type(error).__name__}: {error}"
+            errors[job.id] = (
+                "KeepStep still manages this job, but cannot update its ledger: "
+                f"{type(error).__name__}: {error}"
+            )
     return errors
 
 
-def _decide(job: Job, world: ClusterView, now: float, roots: StorageLayout, must_leave: bool) -> JobUpdate:
+def _decide(
+    job: Job, world: ClusterView, now: float, roots: StorageLayout, must_leave: bool
+) -> JobUpdate:
     key = (job.id, job.attempt)
     attempt = world.attempts.get(job.id)
     if job.chain.awaits and job.state is JobState.PENDING and job.desired is DesiredJobState.RUN:
@@ -127,27 +192,69 @@ def _decide(job: Job, world: ClusterView, now: float, roots: StorageLayout, must
         return JobUpdate(job, attempt, changed=False)
     view = world.groups.get(key)
     problem = world.removal_problems.get(key)
-    return transitions.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held, must_leave, world.without_storage)
+    return transitions.decide_job(
+        job,
+        attempt,
+        view,
+        key in world.removed,
+        now,
+        roots,
+        problem,
+        held,
+        must_leave,
+        world.without_storage,
+    )
 
 
 def _find_victims(jobs: Iterable[Job], now: float) -> set[tuple[str, int]]:
     """Return the attempts that saved claims want to end by now."""
-    claims = (claim for job in jobs if (claim := job.turn.claim) and claim.binds and claim.due_at <= now)
-    return {(one.job_id, one.attempt) for claim in claims for one in claim.evictions if one.remedy is EvictionKind.SUSPEND}
+    claims = (
+        claim for job in jobs if (claim := job.turn.claim) and claim.binds and claim.due_at <= now
+    )
+    return {
+        (one.job_id, one.attempt)
+        for claim in claims
+        for one in claim.evictions
+        if one.remedy is EvictionKind.SUSPEND
+    }
 
 
-def _apply_updates(world: ClusterView, awake: Iterable[Job], steps: Mapping[str, JobUpdate], broken: Collection[str]) -> ClusterView:
-    """Return the world of the ``awake`` jobs after these steps. An attempt that has just ended keeps its room until the next pass."""
+def _apply_updates(
+    world: ClusterView,
+    awake: Iterable[Job],
+    steps: Mapping[str, JobUpdate],
+    broken: Collection[str],
+) -> ClusterView:
+    """Return the world of the ``awake`` jobs after these steps.
+
+    An attempt that has just ended keeps its room until the next pass.
+    """
     changed = ((step.job, step.attempt) for step in steps.values() if step.changed)
-    live = {job.id: (job, attempt) for job, attempt in changed if attempt and attempt.state is not AttemptState.ENDED}
-    jobs = tuple(live[job.id][0] if job.id in live else job for job in awake if job.id not in broken)
-    return replace(world, jobs=jobs, attempts=world.attempts | {job_id: attempt for job_id, (_, attempt) in live.items()})
+    live = {
+        job.id: (job, attempt)
+        for job, attempt in changed
+        if attempt and attempt.state is not AttemptState.ENDED
+    }
+    jobs = tuple(
+        live[job.id][0] if job.id in live else job for job in awake if job.id not in broken
+    )
+    return replace(
+        world,
+        jobs=jobs,
+        attempts=world.attempts | {job_id: attempt for job_id, (_, attempt) in live.items()},
+    )
 
 
 def _share_nodes(
-    steps: Mapping[str, JobUpdate], world: ClusterView, decided: QueueDecision, now: float, roots: StorageLayout
+    steps: Mapping[str, JobUpdate],
+    world: ClusterView,
+    decided: QueueDecision,
+    now: float,
+    roots: StorageLayout,
 ) -> dict[str, JobUpdate]:
-    """Return the steps that the scheduler changes: of waiting jobs, and of those that get or give up nodes."""
+    """Return the steps that the scheduler changes: of waiting jobs, and of those that get or give
+    up nodes.
+    """
     changed = grant_nodes(steps, world, decided, now, roots)
     for job_id, answer in decided.answers.items():
         job = steps[job_id].job
@@ -155,5 +262,7 @@ def _share_nodes(
         if isinstance(answer, JobPlacement):
             changed[job_id] = inactive_jobs.place_job(job, attempt, answer, now, roots)
         else:
-            changed[job_id] = with_claim_event(inactive_jobs.keep_waiting(job, attempt, answer, now), job, decided, now)
+            changed[job_id] = with_claim_event(
+                inactive_jobs.keep_waiting(job, attempt, answer, now), job, decided, now
+            )
     return changed

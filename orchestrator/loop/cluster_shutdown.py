@@ -1,7 +1,7 @@
 """Stops all jobs, as a suspend does, before ``keepstep down`` ends their cluster.
 
-Jobs that have just finished keep their result, so they do not run again. The others save their newest state and are marked as taken down,
-which does not count as a failure.
+Jobs that have just finished keep their result, so they do not run again. The others save their
+newest state and are marked as taken down, which does not count as a failure.
 """
 
 from __future__ import annotations
@@ -12,7 +12,12 @@ from contextlib import suppress
 from orchestrator.core.actions import EndGroup, JobUpdate
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.report_validation import validate_views
-from orchestrator.core.lifecycle.transitions import END_MARGIN_S, begin_takedown, job_grace_s, record_takedown
+from orchestrator.core.lifecycle.transitions import (
+    END_MARGIN_S,
+    begin_takedown,
+    job_grace_s,
+    record_takedown,
+)
 from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.plan import plan_jobs
@@ -28,15 +33,25 @@ def list_live_jobs(store: JobStore) -> tuple[tuple[Job, ...], dict[str, Attempt]
     """Return jobs with running groups, and all newest attempts by job id. Raises Unavailable."""
     jobs, attempts = store.open_jobs()
     over = (AttemptState.REMOVING, AttemptState.ENDED)
-    return tuple(job for job in jobs if job.id in attempts and attempts[job.id].state not in over), attempts
+    return tuple(
+        job for job in jobs if job.id in attempts and attempts[job.id].state not in over
+    ), attempts
 
 
 def stop_jobs(
-    store: JobStore, groups: GroupBackend, fence: int, clock: WallClock, roots: StorageLayout, save: bool, sleep: Callable[[float], None]
+    store: JobStore,
+    groups: GroupBackend,
+    fence: int,
+    clock: WallClock,
+    roots: StorageLayout,
+    save: bool,
+    sleep: Callable[[float], None],
 ) -> bool:
-    """Store the groups' last reports. ``save``: first let them write their newest state to storage and end.
+    """Store the groups' last reports.
 
-    Return False if some groups did not respond or end in time. Raises Unavailable if the database does not respond."""
+    ``save``: first let them write their newest state to storage and end. Return False if some
+    groups did not respond or end in time. Raises Unavailable if the database does not respond.
+    """
     jobs, attempts = list_live_jobs(store)
     if save:
         _record(store, fence, [begin_takedown(job, attempts[job.id], clock.now()) for job in jobs])
@@ -53,21 +68,30 @@ def stop_jobs(
     return False
 
 
-def _decide_once(store: JobStore, groups: GroupBackend, fence: int, now: float, roots: StorageLayout, save: bool) -> set[GroupPresence]:
-    """Make one pass of the control loop that starts nothing. Return the presence of the groups that are worth waiting for."""
+def _decide_once(
+    store: JobStore, groups: GroupBackend, fence: int, now: float, roots: StorageLayout, save: bool
+) -> set[GroupPresence]:
+    """Make one pass of the control loop that starts nothing.
+
+    Return the presence of the groups that are worth waiting for.
+    """
     jobs, attempts = list_live_jobs(store)
     try:
         views = groups.observe([(job.id, job.attempt) for job in jobs], None)
     except Unavailable:
         return {GroupPresence.UNKNOWN}
     views = validate_views(views, jobs, attempts, roots.folder_of, now)
-    steps = plan_jobs(ClusterView(jobs, attempts, views, nodes=None), now, roots, book_all=True).steps
+    steps = plan_jobs(
+        ClusterView(jobs, attempts, views, nodes=None), now, roots, book_all=True
+    ).steps
     try:
         for step in steps:
             store.save_step(step, fence)
     except VersionConflictError:  # a user has just changed the job
         return {GroupPresence.UNKNOWN}
-    for end in (action for step in steps for action in step.actions if save and isinstance(action, EndGroup)):
+    for end in (
+        action for step in steps for action in step.actions if save and isinstance(action, EndGroup)
+    ):
         with suppress(Unavailable):  # the next pass asks again
             groups.end(end.job_id, end.attempt, end.grace_s, end.save, fence)
     seen = ((step, views[step.job.id, step.job.attempt]) for step in steps)
@@ -75,8 +99,15 @@ def _decide_once(store: JobStore, groups: GroupBackend, fence: int, now: float, 
 
 
 def _is_awaited(step: JobUpdate, view: GroupView, save: bool) -> bool:
-    """Return whether the group still has something to report. If all ranks have exited with 0, its result is about to come."""
-    if view.presence is GroupPresence.ABSENT or step.attempt is None or step.attempt.state is AttemptState.REMOVING:
+    """Return whether the group still has something to report.
+
+    If all ranks have exited with 0, its result is about to come.
+    """
+    if (
+        view.presence is GroupPresence.ABSENT
+        or step.attempt is None
+        or step.attempt.state is AttemptState.REMOVING
+    ):
         return False
     return save or step.job.unreachable_since is not None or step.attempt.have_all_ranks_succeeded
 

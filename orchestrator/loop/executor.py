@@ -13,7 +13,14 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
 
-from orchestrator.core.actions import CreateGroup, EndGroup, GrantNodes, ReconcilerAction, RemoveGroup, ReviseGroup
+from orchestrator.core.actions import (
+    CreateGroup,
+    EndGroup,
+    GrantNodes,
+    ReconcilerAction,
+    RemoveGroup,
+    ReviseGroup,
+)
 from orchestrator.errors import LeaseLost, Locked, Unavailable
 from orchestrator.ports import GroupBackend
 from orchestrator.services.secrets import JobSecrets
@@ -28,7 +35,9 @@ TaskSubmitter = Callable[[Callable[[], bool]], "Future[bool]"]
 class ActionExecutor:
     """``require`` returns the lease's fence or raises LeaseLost. ``submit`` is a thread pool's.
 
-    After a group is removed, ``settle`` is called with its job's id and ``wake`` is set, because another job may wait for the nodes."""
+    After a group is removed, ``settle`` is called with its job's id and ``wake`` is set, because
+    another job may wait for the nodes.
+    """
 
     def __init__(
         self,
@@ -61,7 +70,9 @@ class ActionExecutor:
                     future.add_done_callback(self._removed)
 
     def collect(self) -> tuple[frozenset[AttemptKey], dict[AttemptKey, str]]:
-        """Return which groups were removed since the last call, and why the removal of others failed."""
+        """Return which groups were removed since the last call, and why the removal of others
+        failed.
+        """
         removed: set[AttemptKey] = set()
         problems: dict[AttemptKey, str] = {}
         for key, (action, future) in list(self._running.items()):
@@ -95,7 +106,9 @@ class ActionExecutor:
         fence = self._require()  # the lease may have ended while the action waited for a thread
         match action:
             case CreateGroup(spec, names):
-                self._groups.create(self._with_user(spec), self._secrets.of(spec.job_id, names), fence)
+                self._groups.create(
+                    self._with_user(spec), self._secrets.of(spec.job_id, names), fence
+                )
             case ReviseGroup(spec, names):
                 self._groups.revise(spec, self._secrets.of(spec.job_id, names), fence)
             case GrantNodes(spec, grant):

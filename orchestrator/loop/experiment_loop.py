@@ -1,8 +1,11 @@
-"""The loop for sweeps and studies: observe, decide, save, act. It uses jobs from outside, so the reconciler never waits for it.
+"""The loop for sweeps and studies: observe, decide, save, act.
+
+It uses jobs from outside, so the reconciler never waits for it.
 
 - Only the server that holds the lease runs passes, and a pass may crash anywhere.
 - Reads from storage run in the background. One set's hanging storage does not hold up another.
-- Studies conclude in the background too, because what their trials wrote decides how long that takes.
+- Studies conclude in the background too, because what their trials wrote decides how long that
+  takes.
 """
 
 from __future__ import annotations
@@ -20,7 +23,12 @@ from typing import Any, TypeVar
 
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.experiments.decision import ExperimentDecision, ExperimentView, MemberScore, MemberStart
+from orchestrator.core.experiments.decision import (
+    ExperimentDecision,
+    ExperimentView,
+    MemberScore,
+    MemberStart,
+)
 from orchestrator.core.experiments.rule import decide_experiment
 from orchestrator.core.experiments.sweep import has_result
 from orchestrator.core.experiments.trials import ClusterReliability, TrialResult
@@ -30,7 +38,14 @@ from orchestrator.core.model.holds import find_hold
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.nodes.records import DAY
-from orchestrator.errors import ForbiddenError, LeaseLost, NotFoundError, RefusedError, Unavailable, VersionConflictError
+from orchestrator.errors import (
+    ForbiddenError,
+    LeaseLost,
+    NotFoundError,
+    RefusedError,
+    Unavailable,
+    VersionConflictError,
+)
 from orchestrator.ports import WallClock
 from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.drills import DrillService
@@ -55,7 +70,10 @@ ExperimentUpdate = tuple[Job, ExperimentDecision]
 
 
 class _BackgroundReads:
-    """The reads of one set. A result stays as long as each pass asks for it. ``problem``: why one is missing."""
+    """The reads of one set.
+
+    A result stays as long as each pass asks for it. ``problem``: why one is missing.
+    """
 
     def __init__(self) -> None:
         self._calls = BoundedExecutor(READERS)
@@ -80,7 +98,9 @@ class _BackgroundReads:
         began, call = self._reads[key]
         error = call.exception() if call.done() else None
         if error is not None or (not call.done() and time.monotonic() - began > SLOW_S):
-            self.problem = f"it waits for storage, to read the results of {key[0]}: {error or 'no answer'}"
+            self.problem = (
+                f"it waits for storage, to read the results of {key[0]}: {error or 'no answer'}"
+            )
         if call.done() and (time.monotonic() - began > IDLE_S if error else once):
             del self._reads[key]
         return call.result() if call.done() and error is None else None
@@ -96,8 +116,13 @@ class _ConclusionRunner:
     def keep_only(self, job_ids: Collection[str]) -> None:
         self._calls = {job_id: call for job_id, call in self._calls.items() if job_id in job_ids}
 
-    def get(self, job: Job, inputs: object, conclude: Callable[[], ExperimentUpdate]) -> ExperimentUpdate | None:
-        """Return the decision for ``inputs``, or None until it is there. Only new inputs start a new call, even after an error."""
+    def get(
+        self, job: Job, inputs: object, conclude: Callable[[], ExperimentUpdate]
+    ) -> ExperimentUpdate | None:
+        """Return the decision for ``inputs``, or None until it is there.
+
+        Only new inputs start a new call, even after an error.
+        """
         lock = self._user_locks[job.user]
 
         def run() -> ExperimentUpdate:
@@ -120,7 +145,10 @@ class _ConclusionRunner:
 
 
 class ExperimentLoop:
-    """``fence`` returns this server's, or None unless it leads. ``wake`` starts a pass of the reconciler."""
+    """``fence`` returns this server's, or None unless it leads.
+
+    ``wake`` starts a pass of the reconciler.
+    """
 
     def __init__(
         self,
@@ -159,7 +187,10 @@ class ExperimentLoop:
         self._due.set()
 
     def once(self) -> bool:
-        """Run one pass if this server leads. Return whether any set is active. Raises Unavailable, LeaseLost."""
+        """Run one pass if this server leads.
+
+        Return whether any set is active. Raises Unavailable, LeaseLost.
+        """
         fence = self._fence()
         sets = [] if fence is None else self._store.sets.open()
         self._reads = {job.id: self._reads.get(job.id) or _BackgroundReads() for job in sets}
@@ -175,7 +206,11 @@ class ExperimentLoop:
                 raise
             except Exception:
                 self.errors += 1
-                _log.exception("KeepStep cannot decide about this %s, and leaves it alone", job.kind, extra={"job": job.id})
+                _log.exception(
+                    "KeepStep cannot decide about this %s, and leaves it alone",
+                    job.kind,
+                    extra={"job": job.id},
+                )
         return bool(sets)
 
     def _run(self) -> None:
@@ -185,16 +220,26 @@ class ExperimentLoop:
             try:
                 busy = self.once()
             except (Unavailable, LeaseLost) as error:
-                _log.warning("a pass over the sweeps and studies failed; retrying in %g s: %s", IDLE_S, error)
+                _log.warning(
+                    "a pass over the sweeps and studies failed; retrying in %g s: %s", IDLE_S, error
+                )
             except Exception:
-                _log.exception("a pass over the sweeps and studies failed; retrying in %g s", IDLE_S)
+                _log.exception(
+                    "a pass over the sweeps and studies failed; retrying in %g s", IDLE_S
+                )
             # The reconciler and the API share the interpreter.
             rest_s = 4 * (time.thread_time() - began)
             self._stopping.wait(rest_s)
             self._due.wait(max(0.0, (BUSY_S if busy else IDLE_S) - rest_s))
             self._due.clear()
 
-    def _advance(self, job: Job, parents: Mapping[str, AwaitedJob], projects: Mapping[str, Project], fence: int) -> None:
+    def _advance(
+        self,
+        job: Job,
+        parents: Mapping[str, AwaitedJob],
+        projects: Mapping[str, Project],
+        fence: int,
+    ) -> None:
         experiment = self._observe(job)
         now = self._clock.now()
         held = find_hold(job, {}, projects, now)
@@ -208,9 +253,17 @@ class ExperimentLoop:
         # They are about the result that people will use.
         if decided.state is JobState.SUCCEEDED and decided.results_id != job.id:
             moves.events[:0] = [
-                _inherit_warning(job, event, now) for event in self._store.warnings([decided.results_id])[decided.results_id]
+                _inherit_warning(job, event, now)
+                for event in self._store.warnings([decided.results_id])[decided.results_id]
             ]
-        if decided != job or moves.members or moves.starts or moves.promotions or moves.cancels or moves.events:
+        if (
+            decided != job
+            or moves.members
+            or moves.starts
+            or moves.promotions
+            or moves.cancels
+            or moves.events
+        ):
             new = [self._member(decided, start, now) for start in moves.starts]
             self._store.sets.save(decided, moves, new, fence)
             log_events(*moves.events, *(event for _, event in new))
@@ -228,10 +281,16 @@ class ExperimentLoop:
         if state.ending is not None or job.desired is DesiredJobState.CANCEL or job.chain.awaits:
             return experiment
         experiment = replace(experiment, active=sets.members(job.id, MemberStatus.ACTIVE))
-        experiment = self._of_sweep(job, experiment, reads) if job.spec.sweep else self._of_study(job, experiment, reads)
+        experiment = (
+            self._of_sweep(job, experiment, reads)
+            if job.spec.sweep
+            else self._of_study(job, experiment, reads)
+        )
         return replace(experiment, problem=reads.problem)
 
-    def _of_sweep(self, job: Job, experiment: ExperimentView, reads: _BackgroundReads) -> ExperimentView:
+    def _of_sweep(
+        self, job: Job, experiment: ExperimentView, reads: _BackgroundReads
+    ) -> ExperimentView:
         sweep = job.spec.sweep
         state = job.set_state
         sets = self._store.sets
@@ -241,12 +300,18 @@ class ExperimentLoop:
         scores = dict[int, MemberScore]()
         for member, own in filter(has_result, experiment.active):
             if sweep.metric and own is not None:
-                score = reads.get((own.id, str(own.stop_at)), partial(self._measure.score, own, sweep.metric.name))
+                score = reads.get(
+                    (own.id, str(own.stop_at)), partial(self._measure.score, own, sweep.metric.name)
+                )
                 scores |= {} if score is None else {member.number: score}
         is_idle = not (experiment.active or due) and state.started == state.total
-        return replace(experiment, due=due, scores=scores, everyone=sets.everyone(job.id) if is_idle else ())
+        return replace(
+            experiment, due=due, scores=scores, everyone=sets.everyone(job.id) if is_idle else ()
+        )
 
-    def _of_study(self, job: Job, experiment: ExperimentView, reads: _BackgroundReads) -> ExperimentView:
+    def _of_study(
+        self, job: Job, experiment: ExperimentView, reads: _BackgroundReads
+    ) -> ExperimentView:
         study = job.spec.study
         trials = dict[str, TrialResult]()
         assert study is not None
@@ -256,20 +321,30 @@ class ExperimentLoop:
                 trials |= {} if found is None else {member.name: found}
             elif own is not None:
                 read = partial(self._measure.curve, own, study.metric)
-                curve = reads.get((own.id, "curve"), read, once=True) if study.until is not None and own.step else None
+                curve = (
+                    reads.get((own.id, "curve"), read, once=True)
+                    if study.until is not None and own.step
+                    else None
+                )
                 trials[member.name] = replace(self._measure.running(own), curve=curve or ())
         if experiment.active:
             return replace(experiment, trials=trials)
         now = self._clock.now()
         return replace(
-            experiment, trials=trials, cluster=ClusterReliability(*self._store.ledger.failures(now - 30 * DAY, now), self._costs.currency)
+            experiment,
+            trials=trials,
+            cluster=ClusterReliability(
+                *self._store.ledger.failures(now - 30 * DAY, now), self._costs.currency
+            ),
         )
 
     def _member(self, job: Job, start: MemberStart, now: float) -> tuple[Job, JobEvent]:
         old = start.follows
         origin = job.origin if start.spec.start_from or job.spec.sweep else None
         if old is not None:
-            origin = find_newest_valid(old, self._store.checkpoints(old.id, 200, None)[0]) or old.origin
+            origin = (
+                find_newest_valid(old, self._store.checkpoints(old.id, 200, None)[0]) or old.origin
+            )
         chosen = tuple(name for name in job.chosen if name != "name") if job.spec.sweep else ()
         made = Job(
             new_job_id(),
@@ -288,8 +363,14 @@ class ExperimentLoop:
             stop_at=start.stop_at,
             chosen=chosen,
         )
-        where = "" if origin is None else f"; starts from the checkpoint of step {origin.step} of {origin.source}"
-        return made, JobEvent(made.id, now, str(Reason.SUBMITTED), f"submitted by {job.kind} {job.id}{where}")
+        where = (
+            ""
+            if origin is None
+            else f"; starts from the checkpoint of step {origin.step} of {origin.source}"
+        )
+        return made, JobEvent(
+            made.id, now, str(Reason.SUBMITTED), f"submitted by {job.kind} {job.id}{where}"
+        )
 
     def _act(self, moves: ExperimentDecision) -> None:
         """The next pass repeats what the job's state has overtaken."""
@@ -306,4 +387,10 @@ class ExperimentLoop:
 
 
 def _inherit_warning(job: Job, warning: JobEvent, now: float) -> JobEvent:
-    return JobEvent(job.id, now, warning.reason, f"in its best member, {warning.job_id}: {warning.message}", warning.source)
+    return JobEvent(
+        job.id,
+        now,
+        warning.reason,
+        f"in its best member, {warning.job_id}: {warning.message}",
+        warning.source,
+    )

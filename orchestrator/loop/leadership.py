@@ -1,7 +1,7 @@
 """Takes and renews the lease that makes this server the leader.
 
-``fence`` is None unless the lease was renewed within ``HOLD_S``, counted from before the renewal was sent. So a server that was suspended
-wakes up without a fence and cannot act.
+``fence`` is None unless the lease was renewed within ``HOLD_S``, counted from before the renewal
+was sent. So a server that was suspended wakes up without a fence and cannot act.
 """
 
 from __future__ import annotations
@@ -10,7 +10,14 @@ import logging
 import threading
 from collections.abc import Callable
 
-from orchestrator.core.lease import BEAT_S, HOLD_S, LeaderLease, LeaseObservation, can_take_lease, observe_lease
+from orchestrator.core.lease import (
+    BEAT_S,
+    HOLD_S,
+    LeaderLease,
+    LeaseObservation,
+    can_take_lease,
+    observe_lease,
+)
 from orchestrator.errors import LeaseLost, Unavailable
 from orchestrator.ports import LeaseStore
 from workers.system.clock import seconds_since_boot
@@ -31,8 +38,11 @@ class LeaderElector:
         sole: bool = False,
         monotonic: Callable[[], float] = seconds_since_boot,
     ) -> None:
-        """``holder``: this server's name for people. ``wake`` is set when the server may act (again). ``sole``: no other server can use the
-        database (SQLite under its lock), so the lease is free and needs no renewal."""
+        """``holder``: this server's name for people.
+
+        ``wake`` is set when the server may act (again). ``sole``: no other server can use the
+        database (SQLite under its lock), so the lease is free and needs no renewal.
+        """
         self._leases = leases
         self._holder = holder
         self._cluster = cluster
@@ -130,7 +140,11 @@ class LeaderElector:
             try:
                 self._leases.release(mine.fence)
             except Unavailable as error:
-                _log.warning("the lease was not released, so another server can take over only after it expires: %s", error)
+                _log.warning(
+                    "the lease was not released, so another server can take over only after it "
+                    "expires: %s",
+                    error,
+                )
 
     def _run(self) -> None:
         while not self._stopping.is_set():

@@ -1,7 +1,9 @@
 """The part of each reconciler pass that is about nodes: observe, decide, save, act.
 
-- It runs before jobs are placed, so a node that has just failed a job is judged before it gets the next one.
-- Checks and clears are saved as pending before they start. If the server dies, the next one runs them again.
+- It runs before jobs are placed, so a node that has just failed a job is judged before it gets the
+  next one.
+- Checks and clears are saved as pending before they start. If the server dies, the next one runs
+  them again.
 """
 
 from __future__ import annotations
@@ -15,7 +17,13 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
-from orchestrator.core.ledger.idle_gpus import CapacityByHour, GpuCapacity, LabelPairs, add_capacity_time, count_gpus
+from orchestrator.core.ledger.idle_gpus import (
+    CapacityByHour,
+    GpuCapacity,
+    LabelPairs,
+    add_capacity_time,
+    count_gpus,
+)
 from orchestrator.core.model.entities import ClusterView, Node
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.availability import apply_cordons
@@ -47,7 +55,10 @@ MonitorRequest = PendingCheck | PendingClear
 
 
 class NodePass:
-    """``monitors``: None if the nodes have none. ``wake`` is set when a check or a clear has ended."""
+    """``monitors``: None if the nodes have none.
+
+    ``wake`` is set when a check or a clear has ended.
+    """
 
     def __init__(
         self,
@@ -77,22 +88,46 @@ class NodePass:
         return self._reports
 
     def run(self, world: ClusterView, fence: int) -> ClusterView:
-        """Apply the node rules, and return ``world`` with their result. Raises Conflict, LeaseLost, Unavailable."""
+        """Apply the node rules, and return ``world`` with their result.
+
+        Raises Conflict, LeaseLost, Unavailable.
+        """
         if world.nodes is None:
             return world
         records = self._store.records()
         now = self._clock.now()
-        busy = {place.node_id for a in world.attempts.values() if a.state is not AttemptState.ENDED for place in a.nodes}
-        renamed = {name: former[0] for name, former in find_former_records(records, world.nodes).items()}
+        busy = {
+            place.node_id
+            for a in world.attempts.values()
+            if a.state is not AttemptState.ENDED
+            for place in a.nodes
+        }
+        renamed = {
+            name: former[0] for name, former in find_former_records(records, world.nodes).items()
+        }
         self._read_reports(records | renamed, now)
         checked, cleared = self._results(records)
         self._reports |= cleared
         incidents = self._store.blaming(self._incidents_seen, now - DAY)
         alarms = self._store.alarms()
         bundles = {job.id: job.spec.bundle for job in world.jobs}
-        submitters = self._store.submitters({incident.job_id for _, incident in incidents}) if incidents else {}
+        submitters = (
+            self._store.submitters({incident.job_id for _, incident in incidents})
+            if incidents
+            else {}
+        )
         seen = NodePlanInput(
-            records, world.nodes, alarms, busy, self._reports, incidents, checked, cleared, bundles, submitters, world.jobs
+            records,
+            world.nodes,
+            alarms,
+            busy,
+            self._reports,
+            incidents,
+            checked,
+            cleared,
+            bundles,
+            submitters,
+            world.jobs,
         )
         proofs = self._read_proofs(world.nodes, records)
         plan = plan_nodes(replace(seen, proofs=proofs), now)
@@ -103,10 +138,20 @@ class NodePass:
         records = {name: record for name, record in records.items() if name not in replaced}
         records |= {change.record.name: change.record for change in plan.changes}
         self._start_calls(records, busy)
-        world = apply_cordons(world, records, now, monitored=self._monitors is not None, proofs=proofs)
+        world = apply_cordons(
+            world, records, now, monitored=self._monitors is not None, proofs=proofs
+        )
         self._capacity.look(world, fence, now)
-        used = {name: report.usage.memory_percent for name, report in self._reports.items() if report.usage.memory_percent}
-        return replace(world, memory_percent=used, idle_gpus=self._usage.look(world, records, self._reports, fence, now))
+        used = {
+            name: report.usage.memory_percent
+            for name, report in self._reports.items()
+            if report.usage.memory_percent
+        }
+        return replace(
+            world,
+            memory_percent=used,
+            idle_gpus=self._usage.look(world, records, self._reports, fence, now),
+        )
 
     def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
         if self._monitors is None or abs(now - self._reports_at) < REPORTS_S:
@@ -114,31 +159,55 @@ class NodePass:
         self._reports = {}
         self._reports_at = now
         try:
-            self._reports = self._monitors.reports({name: r.monitor_memory for name, r in records.items() if r.monitor_memory})
+            self._reports = self._monitors.reports(
+                {name: r.monitor_memory for name, r in records.items() if r.monitor_memory}
+            )
         except Unavailable as error:
             _log.warning("cannot read the nodes' monitors: %s", error)
 
-    def _read_proofs(self, nodes: Sequence[Node], records: Mapping[str, NodeRecord]) -> dict[str, StorageProof]:
+    def _read_proofs(
+        self, nodes: Sequence[Node], records: Mapping[str, NodeRecord]
+    ) -> dict[str, StorageProof]:
         if self._proofs is None:
             return {}
-        return self._proofs.proofs(nodes, {node.id: proof_trigger(records.get(node.name), self._reports.get(node.name)) for node in nodes})
+        return self._proofs.proofs(
+            nodes,
+            {
+                node.id: proof_trigger(records.get(node.name), self._reports.get(node.name))
+                for node in nodes
+            },
+        )
 
-    def _results(self, records: Mapping[str, NodeRecord]) -> tuple[dict[str, tuple[CheckResult, ...]], dict[str, HealthReport]]:
-        """Return the results of pending checks and clears. Each is kept until a saved record no longer waits for it."""
+    def _results(
+        self, records: Mapping[str, NodeRecord]
+    ) -> tuple[dict[str, tuple[CheckResult, ...]], dict[str, HealthReport]]:
+        """Return the results of pending checks and clears.
+
+        Each is kept until a saved record no longer waits for it.
+        """
         checked = {}
         cleared = {}
         for name, (request, future) in list(self._calls.items()):
             if not future.done():
                 continue
             error = future.exception()
-            if name not in records or request not in (records[name].pending_check, records[name].pending_clear):
+            if name not in records or request not in (
+                records[name].pending_check,
+                records[name].pending_clear,
+            ):
                 del self._calls[name]
             elif isinstance(request, PendingCheck):
-                checked[name] = future.result() if error is None else (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
+                checked[name] = (
+                    future.result()
+                    if error is None
+                    else (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
+                )
             elif error is None:
                 cleared[name] = future.result()
             else:
-                _log.warning("cannot clear the conditions of node %s; KeepStep tries again: %s", name, error)
+                _log.warning(
+                    "cannot clear the conditions of node %s; KeepStep tries again: %s", name, error
+                )
                 del self._calls[name]
         return checked, cleared
 
@@ -148,16 +217,32 @@ class NodePass:
             log_node_events(plan.all_events)
 
     def _start_calls(self, records: Mapping[str, NodeRecord], busy: Collection[str]) -> None:
-        running = {name: request for name, (request, future) in self._calls.items() if not future.done()}
-        due = [(name, asked) for name, r in records.items() if r.reachable and (asked := r.pending_clear or r.pending_check)]
-        for name, request in sorted(due, key=lambda pair: (isinstance(pair[1], PendingCheck) and pair[1].routine, pair[1].at)):
+        running = {
+            name: request for name, (request, future) in self._calls.items() if not future.done()
+        }
+        due = [
+            (name, asked)
+            for name, r in records.items()
+            if r.reachable and (asked := r.pending_clear or r.pending_check)
+        ]
+        for name, request in sorted(
+            due,
+            key=lambda pair: (isinstance(pair[1], PendingCheck) and pair[1].routine, pair[1].at),
+        ):
             if len(running) >= MAX_CALLS:
                 return
             started = name in running or (name in self._calls and self._calls[name][0] == request)
-            no_room = records[name].is_held(busy) or sum(map(_is_load, running.values())) >= MAX_LOAD_CHECKS
+            no_room = (
+                records[name].is_held(busy)
+                or sum(map(_is_load, running.values())) >= MAX_LOAD_CHECKS
+            )
             if started or (_is_load(request) and no_room):
                 continue
-            idle = [r.name for r in records.values() if r.takes_jobs and r.name != name and not r.is_held(busy)]
+            idle = [
+                r.name
+                for r in records.values()
+                if r.takes_jobs and r.name != name and not r.is_held(busy)
+            ]
             future = self._submit(partial(self._call, name, request, idle[:PARTNERS]))
             self._calls[name] = (request, future)
             running[name] = request
@@ -167,13 +252,19 @@ class NodePass:
         if future.exception() is None:  # a call that fails at once must not make the loop spin
             self._wake.set()
 
-    def _call(self, name: str, request: MonitorRequest, partners: Sequence[str]) -> HealthReport | tuple[CheckResult, ...]:
+    def _call(
+        self, name: str, request: MonitorRequest, partners: Sequence[str]
+    ) -> HealthReport | tuple[CheckResult, ...]:
         if self._monitors is None:
             raise Unavailable("the node has no monitor")
         if isinstance(request, PendingClear):
             return self._monitors.clear(name, request.condition)
         results = self._monitors.check(name, request.level)
-        if request.network and partners and all(result.status is not CheckStatus.FAILED for result in results):
+        if (
+            request.network
+            and partners
+            and all(result.status is not CheckStatus.FAILED for result in results)
+        ):
             results += (self._monitors.check_network([name], partners)[name],)
         return results
 

@@ -1,7 +1,8 @@
 """The control loop: observe, decide, save, act.
 
 - Only the server that holds the lease runs passes.
-- Actions start only after their decision is saved. If a job changed meanwhile, its decision is dropped and made again.
+- Actions start only after their decision is saved. If a job changed meanwhile, its decision is
+  dropped and made again.
 - One bad job or slow call does not hold up the others.
 - A pass may crash anywhere. The next one continues from the saved and observed state.
 """
@@ -55,8 +56,11 @@ THREADS = 16
 
 @dataclass(frozen=True)
 class ReconcilerStats:
-    """Statistics of a reconciler since its start. ``refused``: passes that failed because the database did not respond. ``leads``: it holds
-    the lease now. ``leases_lost``: how often another server took over."""
+    """Statistics of a reconciler since its start.
+
+    ``refused``: passes that failed because the database did not respond. ``leads``: it holds
+    the lease now. ``leases_lost``: how often another server took over.
+    """
 
     passes: int
     seconds: float
@@ -92,7 +96,10 @@ class Reconciler:
         warm_up_pass: WarmUpPass | None = None,
         member_ended: Callable[[], None] = lambda: None,
     ) -> None:
-        """``settle``, ``submit``, ``with_user``: see Executor. ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None: no rules."""
+        """``settle``, ``submit``, ``with_user``: see Executor.
+
+        ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None: no rules.
+        """
         self._store = store
         self._clock = clock
         self._roots = roots
@@ -110,7 +117,9 @@ class Reconciler:
             ranks_may_outlive_ray=ranks_may_outlive_ray,
             monotonic=monotonic,
         )
-        self._executor = ActionExecutor(groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user)
+        self._executor = ActionExecutor(
+            groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user
+        )
         self._node_pass, self._autoscaling = node_pass, DemandReporter(nodes, self._pool.submit)
         self._cost_pass = cost_pass
         self._resting = RestingJobs()
@@ -135,7 +144,15 @@ class Reconciler:
     @property
     def work(self) -> ReconcilerStats:
         leads = self._lease.fence is not None
-        return ReconcilerStats(self._passes, self._seconds, self._refused, self.errors, self.last_pass_at, leads, self._lease.lost)
+        return ReconcilerStats(
+            self._passes,
+            self._seconds,
+            self._refused,
+            self.errors,
+            self.last_pass_at,
+            leads,
+            self._lease.lost,
+        )
 
     def start(self) -> None:
         """Run passes in a thread until ``stop``."""
@@ -151,8 +168,11 @@ class Reconciler:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def once(self) -> float:
-        """Run one pass if this server leads. Return the pause until the next one in seconds. Raises Unavailable if the database does not
-        respond."""
+        """Run one pass if this server leads.
+
+        Return the pause until the next one in seconds. Raises Unavailable if the database does not
+        respond.
+        """
         fence = self._lease.fence
         if fence is None:
             return FOLLOW_S
@@ -184,7 +204,9 @@ class Reconciler:
             _log.error("%s", error, extra={"job": job_id})
         done, conflicts = self._save(decided, fence)
         self.last_pass_at = self._clock.now()
-        self._executor.start([*(action for step in done for action in step.actions), *decided.sweep])
+        self._executor.start(
+            [*(action for step in done for action in step.actions), *decided.sweep]
+        )
         if world.nodes is not None:
             self._autoscaling.ask_for(decided.demand, now)
         self._warm_free_nodes(world, now)
@@ -194,9 +216,15 @@ class Reconciler:
         return min(_pause(decided, world, now), IDLE_S if self._node_pass is None else NODES_S)
 
     def _without_failed_reports(self, world: ClusterView) -> ClusterView:
-        """Decide without the report that may have caused a failure, so that no report can block a cancel, a limit or the bill."""
+        """Decide without the report that may have caused a failure, so that no report can block a
+        cancel, a limit or the bill.
+        """
         problem = "the server could not process it, and its log says why"
-        refused = {key: refuse_report(view, problem) for key, view in world.groups.items() if key[0] in self._failed}
+        refused = {
+            key: refuse_report(view, problem)
+            for key, view in world.groups.items()
+            if key[0] in self._failed
+        }
         return replace(world, groups=world.groups | refused)
 
     def _judge_nodes(self, world: ClusterView, fence: int) -> ClusterView:
@@ -228,7 +256,9 @@ class Reconciler:
     def _warm_free_nodes(self, world: ClusterView, now: float) -> None:
         try:
             if self._warm_up_pass is not None:
-                self._warm_up_pass.run(world, self._node_pass.reports if self._node_pass else {}, now)
+                self._warm_up_pass.run(
+                    world, self._node_pass.reports if self._node_pass else {}, now
+                )
         except Exception:
             self._errors += 1
             _log.exception("KeepStep cannot warm free nodes, so they may take over more slowly")
@@ -252,7 +282,10 @@ class Reconciler:
             except Exception:
                 self._errors += 1
                 self._failed.add(step.job.id)
-                _log.exception("a decision about this job cannot be saved; the next pass tries again", extra={"job": step.job.id})
+                _log.exception(
+                    "a decision about this job cannot be saved; the next pass tries again",
+                    extra={"job": step.job.id},
+                )
         # One transaction for all, because the whole queue may have a new reason to wait.
         self._store.save_explanations([step.job for step in done if step.explanation_only], fence)
         return done, conflicts
@@ -283,16 +316,31 @@ def _has_state_changed(step: JobUpdate, before: Job, world: ClusterView) -> bool
     if not step.changed:
         return False
     old = world.attempts.get(step.job.id)
-    return before.state is not step.job.state or (step.attempt is not None and (old is None or old.state is not step.attempt.state))
+    return before.state is not step.job.state or (
+        step.attempt is not None and (old is None or old.state is not step.attempt.state)
+    )
 
 
 def _pause(decided: ReconcilePlan, world: ClusterView, now: float) -> float:
-    live = [step for step in decided.steps if step.attempt is not None and step.attempt.state is not AttemptState.ENDED]
-    settled = all(step.job.state is JobState.RUNNING and step.attempt and step.attempt.state is AttemptState.ACTIVE for step in live)
+    live = [
+        step
+        for step in decided.steps
+        if step.attempt is not None and step.attempt.state is not AttemptState.ENDED
+    ]
+    settled = all(
+        step.job.state is JobState.RUNNING
+        and step.attempt
+        and step.attempt.state is AttemptState.ACTIVE
+        for step in live
+    )
     pause = IDLE_S if not live else SETTLED_S if settled else UNSETTLED_S
     waiting = any(job.state is JobState.PENDING for job in world.jobs)
     pause = min(pause, SETTLED_S) if waiting else pause
-    return pause if decided.look_again_at is None else max(SOON_S, min(pause, decided.look_again_at - now))
+    return (
+        pause
+        if decided.look_again_at is None
+        else max(SOON_S, min(pause, decided.look_again_at - now))
+    )
 
 
 class DemandReporter:
@@ -307,7 +355,9 @@ class DemandReporter:
 
     def ask_for(self, demand: ClusterDemand, now: float) -> None:
         waited_s = abs(now - self._asked_at)
-        is_due = waited_s >= EVERY_S and (demand != self._known or (bool(demand) and waited_s >= REPEAT_S))
+        is_due = waited_s >= EVERY_S and (
+            demand != self._known or (bool(demand) and waited_s >= REPEAT_S)
+        )
         if is_due and (self._call is None or self._call.done()):
             self._asked_at, self._call = now, self._submit(lambda: self._send(demand))
 
@@ -316,7 +366,11 @@ class DemandReporter:
         try:
             self._nodes.ask_for(demand)
         except Exception as error:
-            _log.warning("the autoscaler did not get the demand; trying again: %s", error, exc_info=not isinstance(error, Unavailable))
+            _log.warning(
+                "the autoscaler did not get the demand; trying again: %s",
+                error,
+                exc_info=not isinstance(error, Unavailable),
+            )
             return False
         self._known = demand
         return True

@@ -1,11 +1,19 @@
-"""Follows the usage that the nodes' monitors report: saves it, and finds the GPUs that jobs leave idle."""
+"""Follows the usage that the nodes' monitors report: saves it, and finds the GPUs that jobs leave
+idle.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
 
-from orchestrator.core.insights.gpu_use import SAMPLE_S, HeldGpu, assign_jobs, find_idle_gpus, track_unused_gpus
+from orchestrator.core.insights.gpu_use import (
+    SAMPLE_S,
+    HeldGpu,
+    assign_jobs,
+    find_idle_gpus,
+    track_unused_gpus,
+)
 from orchestrator.core.model.entities import ClusterView, IdleGpus
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.ports import NodeStore
@@ -26,9 +34,17 @@ class UsageMeter:
         self._looked_at = 0.0
 
     def look(
-        self, world: ClusterView, records: Mapping[str, NodeRecord], reports: Mapping[str, HealthReport], fence: int, now: float
+        self,
+        world: ClusterView,
+        records: Mapping[str, NodeRecord],
+        reports: Mapping[str, HealthReport],
+        fence: int,
+        now: float,
     ) -> dict[str, IdleGpus]:
-        """Return the idle GPUs by job id. ``records`` and ``reports`` are by node name. Raises LeaseLost, Unavailable."""
+        """Return the idle GPUs by job id.
+
+        ``records`` and ``reports`` are by node name. Raises LeaseLost, Unavailable.
+        """
         if abs(now - self._looked_at) > STALE_S:
             self._unused_since = {}
             self._idle = {}
@@ -36,13 +52,29 @@ class UsageMeter:
             return self._idle
         is_sample_due = now // SAMPLE_S != self._looked_at // SAMPLE_S
         self._looked_at = now
-        reporting = [(record, reports[name]) for name, record in records.items() if record.reachable and name in reports]
-        parts = {record.name: report.parts or ((record.seen.id, report),) for record, report in reporting}
-        usage = assign_jobs({node_id: _current_usage(report, now) for each in parts.values() for node_id, report in each}, world)
+        reporting = [
+            (record, reports[name])
+            for name, record in records.items()
+            if record.reachable and name in reports
+        ]
+        parts = {
+            record.name: report.parts or ((record.seen.id, report),) for record, report in reporting
+        }
+        usage = assign_jobs(
+            {
+                node_id: _current_usage(report, now)
+                for each in parts.values()
+                for node_id, report in each
+            },
+            world,
+        )
         self._unused_since = track_unused_gpus(self._unused_since, usage, world, now)
         self._idle = find_idle_gpus(self._unused_since, now)
         if usage and is_sample_due:
-            samples = {name: merge_usage([usage[node_id] for node_id, _ in each]) for name, each in parts.items()}
+            samples = {
+                name: merge_usage([usage[node_id] for node_id, _ in each])
+                for name, each in parts.items()
+            }
             self._store.save_usage(samples, fence, now)
         return self._idle
 

@@ -15,7 +15,13 @@ _log = logging.getLogger(__name__)
 def log_events(*events: JobEvent) -> None:
     """Log events. Call this after they are saved."""
     for event in events:
-        about = {"job": event.job_id, "attempt": event.attempt, "generation": event.generation, "rank": event.rank, "reason": event.reason}
+        about = {
+            "job": event.job_id,
+            "attempt": event.attempt,
+            "generation": event.generation,
+            "rank": event.rank,
+            "reason": event.reason,
+        }
         _log.info("%s", mark_source(event.message, event.source), extra=about)
 
 
@@ -23,5 +29,8 @@ def log_node_events(events: Iterable[NodeEventRecord]) -> None:
     """Log events. Call this after they are saved."""
     for event in events:
         _log.info(
-            "%s: %s", event.node or "cluster", event.message, extra={"node": event.node, "reason": event.reason, "actor": event.actor}
+            "%s: %s",
+            event.node or "cluster",
+            event.message,
+            extra={"node": event.node, "reason": event.reason, "actor": event.actor},
         )

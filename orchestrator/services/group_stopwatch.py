@@ -1,7 +1,8 @@
-"""Measures how long this server has observed each group in its current state, with the monotonic clock.
+"""Measures how long this server has observed each group in its current state, with the monotonic
+clock.
 
-Deadlines use these durations instead of saved times: the clocks of two servers may differ, and time without a server or without Ray must
-not count, because no request could reach the group.
+Deadlines use these durations instead of saved times: the clocks of two servers may differ, and time
+without a server or without Ray must not count, because no request could reach the group.
 """
 
 from __future__ import annotations
@@ -37,12 +38,21 @@ class GroupStopwatch:
         self._fence: int | None = None
 
     def time(
-        self, views: Mapping[AttemptKey, GroupView], attempts: Mapping[str, Attempt], fence: int | None
+        self,
+        views: Mapping[AttemptKey, GroupView],
+        attempts: Mapping[str, Attempt],
+        fence: int | None,
     ) -> dict[AttemptKey, GroupView]:
-        """Return the views of a new look with their durations. A new ``fence`` resets them, because another server may have led."""
+        """Return the views of a new look with their durations.
+
+        A new ``fence`` resets them, because another server may have led.
+        """
         now = self._monotonic()
         before = self._seen if fence == self._fence else {}
-        seen = {key: _advance_times(before.get(key), view, attempts[key[0]].state, now) for key, view in views.items()}
+        seen = {
+            key: _advance_times(before.get(key), view, attempts[key[0]].state, now)
+            for key, view in views.items()
+        }
         # At once, for several may look at a time.
         self._seen = seen
         self._fence = fence
@@ -56,20 +66,29 @@ def _with_times(view: GroupView, seen: _GroupTimes) -> GroupView:
     return replace(view, in_state_s=seen.in_state_s, absence=absence, watched_s=seen.watched_s)
 
 
-def _advance_times(last: _GroupTimes | None, view: GroupView, state: AttemptState, now: float) -> _GroupTimes:
+def _advance_times(
+    last: _GroupTimes | None, view: GroupView, state: AttemptState, now: float
+) -> _GroupTimes:
     absent = view.presence is GroupPresence.ABSENT
     unknown = view.presence is GroupPresence.UNKNOWN
     if last is None:
         return _GroupTimes(now, state, absent_s=0.0 if absent else None, unknown=unknown)
     passed_s = min(now - last.at, LONGEST_S)
-    in_state_s = last.in_state_s + (passed_s if view.presence is not GroupPresence.UNKNOWN else 0.0) if state is last.state else 0.0
+    in_state_s = (
+        last.in_state_s + (passed_s if view.presence is not GroupPresence.UNKNOWN else 0.0)
+        if state is last.state
+        else 0.0
+    )
     absent_s = None if not absent else 0.0 if last.absent_s is None else last.absent_s + passed_s
     watched_s = 0.0 if last.unknown or now - last.at > BREAK_S else last.watched_s + now - last.at
     return _GroupTimes(now, state, in_state_s, absent_s, watched_s, unknown)
 
 
 class RemoteClock:
-    """Computes the age of times that another machine reports. Its clock may differ: the smallest age ever seen counts as zero."""
+    """Computes the age of times that another machine reports.
+
+    Its clock may differ: the smallest age ever seen counts as zero.
+    """
 
     def __init__(self) -> None:
         self._reported: float | None = None

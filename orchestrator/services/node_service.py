@@ -1,6 +1,7 @@
-"""The operations on nodes behind the API. They only save what a person wants; the reconciler does the work.
+"""The operations on nodes behind the API.
 
-They need only the database. While Ray does not respond, they use what the reconciler saw last. All can raise the store's Unavailable.
+They only save what a person wants; the reconciler does the work. They need only the database. While
+Ray does not respond, they use what the reconciler saw last. All can raise the store's Unavailable.
 """
 
 from __future__ import annotations
@@ -18,7 +19,13 @@ from orchestrator.core.nodes.advice import NodeAdvice, explain_node, raised_alar
 from orchestrator.core.nodes.former_names import find_former_records
 from orchestrator.core.nodes.observation import is_forgotten, observe_nodes
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import ClusterAlarms, NodeChange, NodeEventRecord, NodeReason, NodeRecord
+from orchestrator.core.nodes.records import (
+    ClusterAlarms,
+    NodeChange,
+    NodeEventRecord,
+    NodeReason,
+    NodeRecord,
+)
 from orchestrator.errors import NotFoundError, Unavailable, VersionConflictError
 from orchestrator.ports import NodeBackend, NodeStore, WallClock
 from orchestrator.principal import ScopedService
@@ -30,7 +37,10 @@ _TRIES = 20  # if the reconciler changes the same node at the same time
 
 @dataclass(frozen=True)
 class NodeView:
-    """A node as people see it. ``jobs``: ids of those that hold it. ``stale``: Ray did not confirm ``record.seen``."""
+    """A node as people see it.
+
+    ``jobs``: ids of those that hold it. ``stale``: Ray did not confirm ``record.seen``.
+    """
 
     record: NodeRecord
     jobs: Sequence[str]
@@ -39,19 +49,30 @@ class NodeView:
 
 
 class NodeService(ScopedService):
-    """``wake`` starts the next reconciler pass. ``ref`` is a node's name, its Ray id, or at least 12 characters of that id."""
+    """``wake`` starts the next reconciler pass.
 
-    def __init__(self, store: NodeStore, nodes: NodeBackend, clock: WallClock, wake: threading.Event) -> None:
+    ``ref`` is a node's name, its Ray id, or at least 12 characters of that id.
+    """
+
+    def __init__(
+        self, store: NodeStore, nodes: NodeBackend, clock: WallClock, wake: threading.Event
+    ) -> None:
         self._store = store
         self._nodes = nodes
         self._clock = clock
         self._wake = wake
 
     def nodes(self) -> list[NodeView]:
-        """Return all nodes by name, each once for each worker. Raises Unavailable if Ray does not respond and no node is stored."""
+        """Return all nodes by name, each once for each worker.
+
+        Raises Unavailable if Ray does not respond and no node is stored.
+        """
         listed = self._listed()
         now = self._clock.now()
-        views = self.explain([record for record in self._records(listed) if _is_listed(record, now)], stale=listed is None)
+        views = self.explain(
+            [record for record in self._records(listed) if _is_listed(record, now)],
+            stale=listed is None,
+        )
         return [_of_worker(view, worker) for view in views for worker in view.record.workers]
 
     def node(self, ref: str) -> NodeView:
@@ -69,7 +90,14 @@ class NodeService(ScopedService):
 
     def head(self) -> NodeRecord | None:
         """Return the saved record of Ray's head, even if lists of nodes leave it out."""
-        return next((record for record in self._store.records().values() if record.seen.head and record.reachable), None)
+        return next(
+            (
+                record
+                for record in self._store.records().values()
+                if record.seen.head and record.reachable
+            ),
+            None,
+        )
 
     def stored_node(self, ref: str) -> NodeView:
         """Like ``node``, without asking Ray."""
@@ -83,7 +111,9 @@ class NodeService(ScopedService):
         views = []
         for record in records:
             jobs = sorted({job for node_id in record.ids for job in by_id.get(node_id, ())})
-            views.append(NodeView(record, jobs, explain_node(record, bool(jobs), alarms, now), stale))
+            views.append(
+                NodeView(record, jobs, explain_node(record, bool(jobs), alarms, now), stale)
+            )
         return views
 
     def usage(self, views: Sequence[NodeView]) -> dict[str, Usage]:
@@ -105,30 +135,44 @@ class NodeService(ScopedService):
         """Return the reason, message and start of each alarm that holds."""
         return raised_alarms(self.alarms(), self.head())
 
-    def cordon(self, ref: str, reason: str, wish: Wish = Wish.CORDONED, deadline_s: float | None = None) -> NodeView:
+    def cordon(
+        self, ref: str, reason: str, wish: Wish = Wish.CORDONED, deadline_s: float | None = None
+    ) -> NodeView:
         """``deadline_s``: in how many seconds the machine goes away."""
         deadline = None if deadline_s is None else self._clock.now() + deadline_s
-        view = self._change(ref, lambda change, _: operator_requests.cordon_node(change, reason, wish, deadline))
+        view = self._change(
+            ref, lambda change, _: operator_requests.cordon_node(change, reason, wish, deadline)
+        )
         if deadline_s is not None:
             self.principal.audit(detail=f"with a deadline in {deadline_s:g} s")
         return view
 
     def uncordon(self, ref: str, reason: str, force: bool = False) -> NodeView:
-        return self._change(ref, lambda change, _: operator_requests.uncordon_node(change, reason, force))
+        return self._change(
+            ref, lambda change, _: operator_requests.uncordon_node(change, reason, force)
+        )
 
     def check(self, ref: str, reason: str) -> NodeView:
-        return self._change(ref, lambda change, busy: operator_requests.request_check(change, reason, busy))
+        return self._change(
+            ref, lambda change, busy: operator_requests.request_check(change, reason, busy)
+        )
 
     def clear(self, ref: str, reason: str, condition: str | None = None) -> NodeView:
-        return self._change(ref, lambda change, _: operator_requests.request_clear(change, reason, condition))
+        return self._change(
+            ref, lambda change, _: operator_requests.request_clear(change, reason, condition)
+        )
 
     def reset_breaker(self, reason: str) -> None:
         """Let KeepStep cordon nodes again. Does nothing unless the breaker has tripped."""
         since = self._store.alarms().breaker_since
         now = self._clock.now()
         if since is not None:
-            event = NodeEventRecord(None, now, NodeReason.BREAKER_RESET, reason, self.principal.actor)
-            self._save(NodePlan(alarms={"breaker_since": None, "breaker_reset_at": since}, events=[event]))
+            event = NodeEventRecord(
+                None, now, NodeReason.BREAKER_RESET, reason, self.principal.actor
+            )
+            self._save(
+                NodePlan(alarms={"breaker_since": None, "breaker_reset_at": since}, events=[event])
+            )
             self._wake.set()
 
     def _change(self, ref: str, verb: Callable[[NodeChange, bool], None]) -> NodeView:
@@ -139,7 +183,9 @@ class NodeService(ScopedService):
             view = self.explain([_find(self._records(listed), ref)])[0]
             # Start from the stored record: only the reconciler saves observations, with their
             # events.
-            change = NodeChange(stored.get(view.record.name, view.record), self._clock.now(), self.principal.actor)
+            change = NodeChange(
+                stored.get(view.record.name, view.record), self._clock.now(), self.principal.actor
+            )
             change.former = find_former_records(stored, listed or ()).get(view.record.name, ())
             self.principal.audit(target=view.record.name)
             verb(change, bool(view.jobs))
@@ -165,14 +211,20 @@ class NodeService(ScopedService):
 
     def _view(self, listed: Sequence[Node] | None, ref: str) -> NodeView:
         view = self.explain([_find(self._records(listed), ref)], stale=listed is None)[0]
-        meant = [worker for worker in view.record.workers if ref != view.record.name and worker.id.startswith(ref)]
+        meant = [
+            worker
+            for worker in view.record.workers
+            if ref != view.record.name and worker.id.startswith(ref)
+        ]
         return _of_worker(view, meant[0]) if meant else view
 
     def _records(self, listed: Sequence[Node] | None) -> list[NodeRecord]:
         records = self._store.records()
         now = self._clock.now()
         if listed is not None:
-            records = {name: change.record for name, change in observe_nodes(records, listed, now).items()}
+            records = {
+                name: change.record for name, change in observe_nodes(records, listed, now).items()
+            }
         return sorted(records.values(), key=lambda record: _natural_sort_key(record.name))
 
 
@@ -181,8 +233,15 @@ def _is_listed(record: NodeRecord, now: float) -> bool:
 
 
 def _of_worker(view: NodeView, worker: Node) -> NodeView:
-    """Return the view with one worker's id, address and capacity. Health, cordons and jobs stay those of its machine."""
-    return view if worker is view.record.seen else replace(view, record=replace(view.record, seen=worker))
+    """Return the view with one worker's id, address and capacity.
+
+    Health, cordons and jobs stay those of its machine.
+    """
+    return (
+        view
+        if worker is view.record.seen
+        else replace(view, record=replace(view.record, seen=worker))
+    )
 
 
 def _natural_sort_key(name: str) -> str:
@@ -191,12 +250,22 @@ def _natural_sort_key(name: str) -> str:
 
 
 def _find(records: Sequence[NodeRecord], ref: str) -> NodeRecord:
-    found = [record for record in records if ref == record.name or any(worker.id == ref for worker in record.workers)]
-    found = found or [record for record in records if len(ref) >= 12 and any(node_id.startswith(ref) for node_id in record.ids)]
+    found = [
+        record
+        for record in records
+        if ref == record.name or any(worker.id == ref for worker in record.workers)
+    ]
+    found = found or [
+        record
+        for record in records
+        if len(ref) >= 12 and any(node_id.startswith(ref) for node_id in record.ids)
+    ]
     # Its name in release 0.2.
     at_address = [record for record in records if record.is_worker and record.seen.address == ref]
     if not found and len(at_address) == 1:
         return at_address[0]
     if not found:
-        raise NotFoundError("node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them")
+        raise NotFoundError(
+            "node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them"
+        )
     return found[0]

@@ -1,4 +1,7 @@
-"""Observes everything that a plan needs: jobs, groups and nodes. A group that does not respond is unknown, never absent."""
+"""Observes everything that a plan needs: jobs, groups and nodes.
+
+A group that does not respond is unknown, never absent.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,15 @@ from dataclasses import replace
 
 from orchestrator.core.lifecycle.report_validation import validate_views
 from orchestrator.core.model.absence import AbsenceKind, GroupAbsence
-from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, Node, NodeState
+from orchestrator.core.model.entities import (
+    Attempt,
+    ClusterView,
+    GroupPresence,
+    GroupView,
+    Job,
+    Node,
+    NodeState,
+)
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.errors import ClusterGone, Unavailable
@@ -26,7 +37,9 @@ _log = logging.getLogger(__name__)
 
 
 class ClusterObserver:
-    """``ranks_may_outlive_ray``: ranks may keep running after their Ray cluster ended or their node lost the connection to it."""
+    """``ranks_may_outlive_ray``: ranks may keep running after their Ray cluster ended or their node
+    lost the connection to it.
+    """
 
     def __init__(
         self,
@@ -53,15 +66,21 @@ class ClusterObserver:
         self._last_reports = LastReports()
 
     def world(
-        self, fence: int | None, removed: frozenset[AttemptKey] = frozenset(), problems: dict[AttemptKey, str] | None = None
+        self,
+        fence: int | None,
+        removed: frozenset[AttemptKey] = frozenset(),
+        problems: dict[AttemptKey, str] | None = None,
     ) -> ClusterView:
         """Return the current state. ``fence``: this server's if it leads, None to only read.
 
-        ``removed``: groups whose removal is complete. ``problems``: why the removal of others failed. Raises Unavailable if the database
-        does not respond, LeaseLost if a coordinator follows another server.
+        ``removed``: groups whose removal is complete. ``problems``: why the removal of others
+        failed. Raises Unavailable if the database does not respond, LeaseLost if a coordinator
+        follows another server.
         """
         jobs, attempts = self._store.open_jobs()
-        live = [(a.job_id, a.number) for a in attempts.values() if a.state is not AttemptState.ENDED]
+        live = [
+            (a.job_id, a.number) for a in attempts.values() if a.state is not AttemptState.ENDED
+        ]
         views = self._views(live, fence)
         silent = any(view.problem is not None for view in views.values())
         # Ray does not respond: mark jobs now instead of waiting for more calls.
@@ -70,7 +89,11 @@ class ClusterObserver:
         views |= self._find_last_reports(views, jobs, attempts)
         views = validate_views(views, jobs, attempts, self._folder_of, self._clock.now())
         views = self._stopwatch.time(views, attempts, fence)
-        orphaned_groups = frozenset[AttemptKey]() if nodes is None else self._orphaned_groups({job.id: job for job in jobs}, attempts)
+        orphaned_groups = (
+            frozenset[AttemptKey]()
+            if nodes is None
+            else self._orphaned_groups({job.id: job for job in jobs}, attempts)
+        )
         sets = {one.id: one for one in self._store.sets.open()}
         clocks = {one.id: one.set_state.run_s for one in sets.values() if one.set_state}
         return ClusterView(
@@ -82,7 +105,9 @@ class ClusterObserver:
             removal_problems=problems or {},
             locked=self._secrets.locked([job for job in jobs if job.state is JobState.PENDING]),
             orphaned_groups=orphaned_groups,
-            rules=replace(self._rules, projects=self._store.projects.all(), sets_run_s=clocks) if jobs or sets else self._rules,
+            rules=replace(self._rules, projects=self._store.projects.all(), sets_run_s=clocks)
+            if jobs or sets
+            else self._rules,
             sets=sets,
             parents=self._store.sets.parents(jobs),
         )
@@ -92,12 +117,22 @@ class ClusterObserver:
             views = self._groups.observe(keys, fence) if keys else {}
         except Unavailable as error:
             _log.warning("groups cannot be seen: %s", error)
-            absence = GroupAbsence(AbsenceKind.RAY, error.seconds) if isinstance(error, ClusterGone) else None
-            return dict.fromkeys(keys, GroupView(GroupPresence.UNKNOWN, problem=str(error), absence=absence))
+            absence = (
+                GroupAbsence(AbsenceKind.RAY, error.seconds)
+                if isinstance(error, ClusterGone)
+                else None
+            )
+            return dict.fromkeys(
+                keys, GroupView(GroupPresence.UNKNOWN, problem=str(error), absence=absence)
+            )
         return {key: views.get(key, GroupView(GroupPresence.UNKNOWN)) for key in keys}
 
-    def _placed(self, view: GroupView, attempt: Attempt, nodes: tuple[Node, ...] | None) -> GroupView:
-        """Add to an absent group whether a restarted Ray has forgotten it, and whether its ranks may still run on disconnected nodes."""
+    def _placed(
+        self, view: GroupView, attempt: Attempt, nodes: tuple[Node, ...] | None
+    ) -> GroupView:
+        """Add to an absent group whether a restarted Ray has forgotten it, and whether its ranks
+        may still run on disconnected nodes.
+        """
         if view.presence is not GroupPresence.ABSENT:
             return view
         if nodes is None:
@@ -106,17 +141,31 @@ class ClusterObserver:
         missing = AbsenceKind.GROUP
         if placed.isdisjoint(node.id for node in nodes):
             missing = AbsenceKind.RAY if self._ranks_may_outlive_ray else AbsenceKind.LOCAL_RAY
-        elif self._ranks_may_outlive_ray and not placed <= {node.id for node in nodes if node.state is not NodeState.UNREACHABLE}:
+        elif self._ranks_may_outlive_ray and not placed <= {
+            node.id for node in nodes if node.state is not NodeState.UNREACHABLE
+        }:
             missing = AbsenceKind.NODE
         return replace(view, absence=GroupAbsence(missing))
 
     def _find_last_reports(
         self, views: dict[AttemptKey, GroupView], jobs: Sequence[Job], attempts: dict[str, Attempt]
     ) -> dict[AttemptKey, GroupView]:
-        """Return views of the groups that ended before their cluster did, as if their coordinators still answered."""
-        gone = {job_id for (job_id, _), view in views.items() if view.absence and view.absence.missing is AbsenceKind.RAY}
-        unheard = (job for job in jobs if job.id in gone and attempts[job.id].state is not AttemptState.REMOVING)
-        reports = self._last_reports.find({(job.id, job.attempt): self._folder_of(job) for job in unheard})
+        """Return views of the groups that ended before their cluster did, as if their coordinators
+        still answered.
+        """
+        gone = {
+            job_id
+            for (job_id, _), view in views.items()
+            if view.absence and view.absence.missing is AbsenceKind.RAY
+        }
+        unheard = (
+            job
+            for job in jobs
+            if job.id in gone and attempts[job.id].state is not AttemptState.REMOVING
+        )
+        reports = self._last_reports.find(
+            {(job.id, job.attempt): self._folder_of(job) for job in unheard}
+        )
         return {key: GroupView(GroupPresence.PRESENT, report) for key, report in reports.items()}
 
     def _seen_nodes(self) -> tuple[Node, ...] | None:
@@ -126,15 +175,22 @@ class ClusterObserver:
             _log.warning("cannot observe nodes: %s", error)
             return None
 
-    def _orphaned_groups(self, jobs: dict[str, Job], attempts: dict[str, Attempt]) -> frozenset[AttemptKey]:
-        """Return groups that should not exist: their attempt has ended or is not in the database. Late calls can create them."""
+    def _orphaned_groups(
+        self, jobs: dict[str, Job], attempts: dict[str, Attempt]
+    ) -> frozenset[AttemptKey]:
+        """Return groups that should not exist: their attempt has ended or is not in the database.
+
+        Late calls can create them.
+        """
         try:
             existing = self._groups.existing()
         except Unavailable:
             return frozenset()
         return frozenset(key for key in existing if self._is_stray(key, jobs, attempts))
 
-    def _is_stray(self, key: AttemptKey, jobs: dict[str, Job], attempts: dict[str, Attempt]) -> bool:
+    def _is_stray(
+        self, key: AttemptKey, jobs: dict[str, Job], attempts: dict[str, Attempt]
+    ) -> bool:
         job_id, number = key
         job = jobs.get(job_id)
         # May be newer than ``jobs``; an attempt is saved before its group is made.
@@ -142,7 +198,11 @@ class ClusterObserver:
             try:
                 job = self._store.job(job_id)
             except ValueError as error:
-                _log.error("the job's record cannot be read, so KeepStep leaves its group alone: %s", error, extra={"job": job_id})
+                _log.error(
+                    "the job's record cannot be read, so KeepStep leaves its group alone: %s",
+                    error,
+                    extra={"job": job_id},
+                )
                 return False
             if job is None or job.id != job_id or number > job.attempt:
                 _log.warning("removing group %s.%s, which is not in the database", *key)
@@ -150,7 +210,9 @@ class ClusterObserver:
             if job_id not in jobs:
                 return job.state.final
         newest = attempts.get(job_id)
-        return number < job.attempt or (newest is not None and number == newest.number and newest.state is AttemptState.ENDED)
+        return number < job.attempt or (
+            newest is not None and number == newest.number and newest.state is AttemptState.ENDED
+        )
 
 
 class LastReports:
@@ -163,10 +225,21 @@ class LastReports:
         self._reads: dict[AttemptKey, Future[GroupReport | None]] = {}
 
     def find(self, folders: dict[AttemptKey, str]) -> dict[AttemptKey, GroupReport]:
-        """Return the reports that were read so far. ``folders``: the URL of each group's job. The reports still need validation."""
-        reads = {key: read for key, read in self._reads.items() if key in folders and not (read.done() and read.exception())}
+        """Return the reports that were read so far.
+
+        ``folders``: the URL of each group's job. The reports still need validation.
+        """
+        reads = {
+            key: read
+            for key, read in self._reads.items()
+            if key in folders and not (read.done() and read.exception())
+        }
         for key in folders.keys() - reads.keys():
             with suppress(TimeoutError):  # the next pass has room
                 reads[key] = self._calls.begin(read_last_report, folders[key], *key)
         self._reads = reads
-        return {key: report for key, read in reads.items() if read.done() and not read.exception() and (report := read.result())}
+        return {
+            key: report
+            for key, read in reads.items()
+            if read.done() and not read.exception() and (report := read.result())
+        }

@@ -1,4 +1,8 @@
-"""Job secrets. They are stored encrypted, and decrypted only for their group. A group never starts without all its job's secrets."""
+"""Job secrets.
+
+They are stored encrypted, and decrypted only for their group. A group never starts without all its
+job's secrets.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +15,27 @@ from orchestrator.errors import Locked, Unavailable
 from orchestrator.ports import JobStore
 from workers.contract.secrets import Secrets
 
-REMEDY = "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), or cancel the job and submit it again"
+REMEDY = (
+    "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), "
+    "or cancel the job and submit it again"
+)
 
 
 def masking_warnings(values: Mapping[str, str]) -> list[str]:
     """Return a warning if some of these secrets are too short to be masked."""
-    short = ", ".join(sorted(name for name, value in values.items() if len(value.encode()) < MIN_BYTES))
-    return [f"secrets: logs and messages can show {short}, because masking needs {MIN_BYTES} bytes; use longer values"] if short else []
+    short = ", ".join(
+        sorted(name for name, value in values.items() if len(value.encode()) < MIN_BYTES)
+    )
+    return (
+        [
+            (
+                f"secrets: logs and messages can show {short}, "
+                f"because masking needs {MIN_BYTES} bytes; use longer values"
+            )
+        ]
+        if short
+        else []
+    )
 
 
 class JobSecrets:
@@ -29,14 +47,20 @@ class JobSecrets:
         self._problems: dict[tuple[str, int], str | None] = {}
 
     def seal(self, values: Mapping[str, str]) -> str | None:
-        """Encrypt secrets. None if there are none. Raises Unavailable if the server has no usable key."""
+        """Encrypt secrets.
+
+        None if there are none. Raises Unavailable if the server has no usable key.
+        """
         try:
             return self._vault.seal(values) if values else None
         except Locked as error:
             raise Unavailable(f"secrets cannot be encrypted: {error}") from error
 
     def of(self, job_id: str, names: Iterable[str]) -> Secrets:
-        """Return the job's secrets. Raises Locked if one of ``names`` is missing or cannot be decrypted."""
+        """Return the job's secrets.
+
+        Raises Locked if one of ``names`` is missing or cannot be decrypted.
+        """
         wanted = set(names)
         if not wanted:
             return Secrets()
@@ -48,8 +72,12 @@ class JobSecrets:
         return Secrets(values)
 
     def merge(self, parent: Job, names: Iterable[str], new: Mapping[str, str]) -> str | None:
-        """Return the encrypted secrets after a change: ``new`` values, and those of ``parent`` for the other ``names``. Raises Locked,
-        Unavailable."""
+        """Return the encrypted secrets after a change: ``new`` values, and those of ``parent`` for
+        the other ``names``.
+
+        Raises Locked,
+        Unavailable.
+        """
         if not new and set(names) == set(parent.spec.secrets):
             return self._store.sealed(parent.id)
         kept = [name for name in names if name not in new]
@@ -59,13 +87,23 @@ class JobSecrets:
     def same(self, job_id: str, sealed: str | None) -> bool:
         """Return whether the job has the same secrets as ``sealed``. Raises Locked."""
         own = self._store.sealed(job_id)
-        return own == sealed or (own is not None and sealed is not None and self._vault.open(own) == self._vault.open(sealed))
+        return own == sealed or (
+            own is not None
+            and sealed is not None
+            and self._vault.open(own) == self._vault.open(sealed)
+        )
 
     def locked(self, jobs: Iterable[Job]) -> dict[str, str]:
-        """Return the jobs whose secrets cannot be decrypted, each with the reason. Tries each job only once."""
+        """Return the jobs whose secrets cannot be decrypted, each with the reason.
+
+        Tries each job only once.
+        """
         before = self._problems  # another thread may replace it
         waiting = {(job.id, job.turn.revision): job for job in jobs if job.spec.secrets}
-        problems = {key: before[key] if key in before else self._problem(job) for key, job in waiting.items()}
+        problems = {
+            key: before[key] if key in before else self._problem(job)
+            for key, job in waiting.items()
+        }
         self._problems = problems
         return {job_id: problem for (job_id, _), problem in problems.items() if problem is not None}
 

@@ -1,4 +1,6 @@
-"""The agent: the Ray actor on one node of a group. It manages that node's launcher, ranks, logs, snapshots and status pages.
+"""The agent: the Ray actor on one node of a group.
+
+It manages that node's launcher, ranks, logs, snapshots and status pages.
 
 - It refuses orders of a coordinator that has been replaced.
 - Orders arrive at ``apply``, which calls the method that is marked as their handler.
@@ -24,7 +26,12 @@ from workers.agent.leader import LeaderTracker
 from workers.agent.parts import open_parts
 from workers.agent.status import StatusChanges, collect_status
 from workers.agent.supervisor import AgentSupervisor
-from workers.contract.agent_messages import AgentStatus, CheckpointProblem, OutputsResult, RestoreTestResult
+from workers.contract.agent_messages import (
+    AgentStatus,
+    CheckpointProblem,
+    OutputsResult,
+    RestoreTestResult,
+)
 from workers.contract.execs import ExecInput, ExecOutput
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import NodePlace
@@ -65,7 +72,11 @@ from workers.policy.model.actions import (
     TerminateRanks,
     UnstageCheckpoints,
 )
-from workers.policy.model.checkpoint_actions import RequestCheckpoint, SeparateReplicas, UnpinSnapshots
+from workers.policy.model.checkpoint_actions import (
+    RequestCheckpoint,
+    SeparateReplicas,
+    UnpinSnapshots,
+)
 from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
 from workers.system.background import BackgroundTasks, run_in_thread
 
@@ -92,7 +103,15 @@ class Agent:
     ``owner``: the KeepStep installation that runs the group.
     """
 
-    def __init__(self, spec: GroupSpec, place: NodePlace, address: str, adopts: bool, secrets: Secrets, owner: str) -> None:
+    def __init__(
+        self,
+        spec: GroupSpec,
+        place: NodePlace,
+        address: str,
+        adopts: bool,
+        secrets: Secrets,
+        owner: str,
+    ) -> None:
         """Start the agent. It cannot wait for a call, because it must exit if none ever comes."""
         check_schema(spec)
         self.incarnation = uuid.uuid4().hex
@@ -105,7 +124,9 @@ class Agent:
         self.ranks = self.parts.ranks
         self.snapshots = self.parts.snapshots
         self._generations = GenerationController(self.parts, self._tasks)
-        supervisor = AgentSupervisor(self.parts, self._generations, self.leader, self._wake_supervisor)
+        supervisor = AgentSupervisor(
+            self.parts, self._generations, self.leader, self._wake_supervisor
+        )
         supervisor.start(self._tasks)
 
     def status(self) -> AgentStatus:
@@ -122,13 +143,20 @@ class Agent:
         return FollowResponse(self.status(), previous_term, kept.state, kept.stamp)
 
     async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
-        """Return at the next change after ``version`` that no order's answer reports, or after ``heartbeat_s``."""
+        """Return at the next change after ``version`` that no order's answer reports, or after
+        ``heartbeat_s``.
+        """
         self.leader.accept(term)
         await self._changes.wait_for_change(version, heartbeat_s)
         return self.status()
 
-    async def apply(self, term: int, order: AgentOrder[ResponseT], state: SavedGroup | StateStamp | None = None) -> ResponseT:
-        """Carry out an order. ``state``: the coordinator's, from which the order follows. Raises StaleLeader."""
+    async def apply(
+        self, term: int, order: AgentOrder[ResponseT], state: SavedGroup | StateStamp | None = None
+    ) -> ResponseT:
+        """Carry out an order.
+
+        ``state``: the coordinator's, from which the order follows. Raises StaleLeader.
+        """
         self.leader.accept(term)
         if state is not None:
             self.parts.keeper.update(state)
@@ -208,7 +236,10 @@ class Agent:
 
     @_handles(StageCheckpoint)
     async def stage(self, order: StageCheckpoint) -> AgentStatus:
-        """Read a checkpoint into shared memory and verify it. The result appears in ``staged``. Call again if storage failed."""
+        """Read a checkpoint into shared memory and verify it.
+
+        The result appears in ``staged``. Call again if storage failed.
+        """
         self.parts.folders.create()
         if await self.snapshots.staging.load(order.url):
             self._changes.notify()
@@ -254,7 +285,9 @@ class Agent:
 
     @_handles(TryShare)
     async def try_restore(self, order: TryShare) -> RestoreTestResult | None:
-        return await self.parts.restore_tester.run(order.url, order.step, self.context.training_ranks, self.context.spec.world_size)
+        return await self.parts.restore_tester.run(
+            order.url, order.step, self.context.training_ranks, self.context.spec.world_size
+        )
 
     @_handles(VerifyShare)
     async def verify_share(self, order: VerifyShare) -> CheckpointProblem | None:
@@ -292,15 +325,28 @@ class Agent:
     async def read_array_digests(self, order: ReadArrayDigests) -> dict[int, ArrayDigests]:
         ranks = set(order.ranks) & set(self.context.training_ranks)
         sampled = self.snapshots.survey.samples.arrays
-        found = {rank: read_array_digests(self.context.shm, rank, order.step) or sampled.get((rank, order.step), {}) for rank in ranks}
-        return {rank: {self.context.mask.text(path): value for path, value in arrays.items()} for rank, arrays in found.items()}
+        found = {
+            rank: read_array_digests(self.context.shm, rank, order.step)
+            or sampled.get((rank, order.step), {})
+            for rank in ranks
+        }
+        return {
+            rank: {self.context.mask.text(path): value for path, value in arrays.items()}
+            for rank, arrays in found.items()
+        }
 
     @_handles(InjectFault)
     async def drill(self, order: InjectFault) -> tuple[str, AgentStatus]:
         if order.fault == "agent":
             self.ranks.mark_agent_drill(order.fault)
             asyncio.get_running_loop().call_later(0.05, os.kill, os.getpid(), signal.SIGKILL)
-            return f"the agent of node {self.context.index} (process {os.getpid()}) kills itself with SIGKILL", self.status()
+            return (
+                (
+                    f"the agent of node {self.context.index} (process {os.getpid()}) kills itself "
+                    "with SIGKILL"
+                ),
+                self.status(),
+            )
         return self.ranks.drill(order.fault, order.rank), self.status()
 
     @_handles(TakeProfile)
@@ -318,7 +364,10 @@ class Agent:
         if self.parts.setup.problem:  # this process may still be root
             raise ValueError(f"the job cannot run on this node: {self.parts.setup.problem}")
         if os.geteuid() == 0 and not order.exec.by_admin:
-            raise ValueError("the job started as root, so only an admin may run commands in it; suspend and resume it to change its user")
+            raise ValueError(
+                "the job started as root, so only an admin may run commands in it; "
+                "suspend and resume it to change its user"
+            )
         self.parts.folders.create()
         return self.parts.execs.open(order.exec)
 

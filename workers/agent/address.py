@@ -1,4 +1,7 @@
-"""Ask Ray for the address of a group's node. Ray only lists all nodes, so callers share its answers."""
+"""Ask Ray for the address of a group's node.
+
+Ray only lists all nodes, so callers share its answers.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,14 @@ class _AddressCache:
     def since(self, at: float) -> dict[str, str]:
         with self._asking:
             if self.newest[0] < at:
-                self.newest = time.monotonic(), {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
+                self.newest = (
+                    time.monotonic(),
+                    {
+                        node["NodeID"]: node["NodeManagerAddress"]
+                        for node in ray.nodes()
+                        if node["Alive"]
+                    },
+                )
             return self.newest[1]
 
 
@@ -33,7 +43,10 @@ _listing = _AddressCache()
 
 
 def find_node_address(node_id: str, age_s: float = 0.0) -> str:
-    """Return the IP address of a node that was alive at most ``age_s`` seconds ago. Raises NodeGone."""
+    """Return the IP address of a node that was alive at most ``age_s`` seconds ago.
+
+    Raises NodeGone.
+    """
     now = time.monotonic()
     address = _listing.since(now - age_s).get(node_id) or _listing.since(now).get(node_id)
     if address is None:

@@ -1,7 +1,9 @@
-"""Keep the coordinator's state for its successor: in the agent's memory, and in a file in case coordinator and agent die together.
+"""Keep the coordinator's state for its successor: in the agent's memory, and in a file in case
+coordinator and agent die together.
 
-The newest state wins, in whatever order calls arrive. The file is written atomically; an unreadable one is ignored.
-An isolated job can write to it, and a forged state could lead a coordinator to the agents of other jobs. So it is signed there.
+The newest state wins, in whatever order calls arrive. The file is written atomically; an unreadable
+one is ignored. An isolated job can write to it, and a forged state could lead a coordinator to the
+agents of other jobs. So it is signed there.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ from workers.policy.model.saved_group import SavedGroup, StateStamp
 
 @dataclass(frozen=True)
 class CoordinatorBackup:
-    """``stamp``: of the newest state that this node has heard of; ``nodes``: the lineup that its agent has adopted."""
+    """``stamp``: of the newest state that this node has heard of; ``nodes``: the lineup that its
+    agent has adopted.
+    """
 
     state: SavedGroup | None = None
     stamp: StateStamp = (0, 0)
@@ -58,7 +62,10 @@ class StateKeeper:
         return self.kept is not self._written
 
     def write(self) -> None:
-        """Write the newest state to the file. Raises OSError, and does not try again with the same state."""
+        """Write the newest state to the file.
+
+        Raises OSError, and does not try again with the same state.
+        """
         kept = self._written = self.kept
         write_atomically(self._file, self._signature(data := _KEPT.dump_json(kept)) + data)
 

@@ -1,7 +1,9 @@
-"""The copy holder: an agent without ranks, launcher or secrets. It keeps the newest snapshots of a job that trains on one other node.
+"""The copy holder: an agent without ranks, launcher or secrets.
 
-It takes new steps until it gets ``AdoptActiveNodes``. From then on, it is a leaving node that can also write the final checkpoint.
-It keeps the out-of-memory score of Ray's workers, so the kernel kills it before any rank.
+It keeps the newest snapshots of a job that trains on one other node. It takes new steps until it
+gets ``AdoptActiveNodes``. From then on, it is a leaving node that can also write the final
+checkpoint. It keeps the out-of-memory score of Ray's workers, so the kernel kills it before any
+rank.
 """
 
 from __future__ import annotations
@@ -28,7 +30,13 @@ from workers.agent.state.snapshot_survey import SnapshotSurvey
 from workers.contract.agent_messages import AgentStatus, CopyStatus
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import NodePlace
-from workers.contract.orders import AbandonShare, AdoptActiveNodes, AgentOrder, CloseAgent, WriteShare
+from workers.contract.orders import (
+    AbandonShare,
+    AdoptActiveNodes,
+    AgentOrder,
+    CloseAgent,
+    WriteShare,
+)
 from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
 from workers.replication.copy_store import CopyStore
 from workers.replication.inbox import SnapshotInbox
@@ -73,7 +81,12 @@ class CopyHolder:
         self._survey = SnapshotSurvey(self.shm, (), spec.world_size, -1)
         self._shares = self._make_share_writer()
         changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
-        self.store = CopyStore(self.shm, functools.partial(make_folders, self._mark), changed, spec.resources.memory_gb * 2**30)
+        self.store = CopyStore(
+            self.shm,
+            functools.partial(make_folders, self._mark),
+            changed,
+            spec.resources.memory_gb * 2**30,
+        )
         self.port = PeerServer(address, SnapshotInbox().receive)
         self._lifeline = LifelineWatch(self.port, changed)
         if self._problem is None:
@@ -81,7 +94,12 @@ class CopyHolder:
             serve_snapshots(self.port, MemorySource(self.shm))
             serve_sketches(self.port, self.shm)
         self._closed = asyncio.Event()
-        works = (self.port.serve(), self._watch_memory(), self._serve_jobs(), self._exit_without_leader())
+        works = (
+            self.port.serve(),
+            self._watch_memory(),
+            self._serve_jobs(),
+            self._exit_without_leader(),
+        )
         self._tasks = [asyncio.create_task(work) for work in works]
 
     async def follow(self, term: int) -> FollowResponse:
@@ -92,7 +110,9 @@ class CopyHolder:
         if state and state.group.membership.needs_copy:
             async with self._order:
                 await self._seal()
-        return FollowResponse(self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp)
+        return FollowResponse(
+            self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp
+        )
 
     async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
         self.leader.accept(term)
@@ -102,7 +122,9 @@ class CopyHolder:
                 await asyncio.wait_for(self._change.wait(), heartbeat_s)
         return self.status()
 
-    async def apply(self, term: int, order: AgentOrder[Any], state: SavedGroup | StateStamp | None = None) -> Any:
+    async def apply(
+        self, term: int, order: AgentOrder[Any], state: SavedGroup | StateStamp | None = None
+    ) -> Any:
         self.leader.accept(term)
         if state is not None:
             self.keeper.update(state)
@@ -141,7 +163,11 @@ class CopyHolder:
             saving=self._shares.progress,
             lineup=self.spec.active_nodes_hash if self._adoption else UNSORTED,
             inbox=self.port.address,
-            copy=CopyStatus(max(steps, default=0), problem=self.store.shortage, sender_end=self._lifeline.find_end()),
+            copy=CopyStatus(
+                max(steps, default=0),
+                problem=self.store.shortage,
+                sender_end=self._lifeline.find_end(),
+            ),
         )
 
     def _changed(self) -> None:
@@ -149,7 +175,12 @@ class CopyHolder:
         self._change.set()
 
     def _make_share_writer(self) -> ShareWriter:
-        return ShareWriter(self.spec, self.index, self.shm, functools.partial(require_mounted, self.spec.storage_url, True))
+        return ShareWriter(
+            self.spec,
+            self.index,
+            self.shm,
+            functools.partial(require_mounted, self.spec.storage_url, True),
+        )
 
     async def _seal(self) -> None:
         if self._adoption is None:
@@ -161,14 +192,21 @@ class CopyHolder:
             await self._seal()
             self._adoption = max(self._adoption or order, order, key=lambda one: one.stamp)
             if self._adoption.lineup != self.spec.active_indexes:
-                known = {place.index: place for place in (*self.spec.nodes, *self._adoption.newcomers)}
-                self.spec = replace(self.spec, nodes=tuple(known[index] for index in self._adoption.lineup))
+                known = {
+                    place.index: place for place in (*self.spec.nodes, *self._adoption.newcomers)
+                }
+                self.spec = replace(
+                    self.spec, nodes=tuple(known[index] for index in self._adoption.lineup)
+                )
                 self._shares = self._make_share_writer()
             self._changed()
         return self.status()
 
     async def _write_share(self, order: WriteShare) -> list[NodeShare]:
-        """Checkpoints are written from slots. Links give the copies those names without taking memory."""
+        """Checkpoints are written from slots.
+
+        Links give the copies those names without taking memory.
+        """
         for rank in range(self.spec.world_size):
             with contextlib.suppress(OSError):  # then the writer fetches the snapshot
                 os.link(copy_path(self.shm, rank, order.step), slot_path(self.shm, rank, 0))
@@ -178,12 +216,16 @@ class CopyHolder:
         # (a full tmpfs sends no event).
         while (percent := fullest_percent(self.shm)) < FULL_PERCENT:  # noqa: ASYNC110
             await asyncio.sleep(MEMORY_POLL_S)
-        await asyncio.to_thread(self.store.give_way, f"its memory or its shared memory is {percent:.0f} % full")
+        await asyncio.to_thread(
+            self.store.give_way, f"its memory or its shared memory is {percent:.0f} % full"
+        )
 
     async def _serve_jobs(self) -> None:
         """See ``keepstep.snapshot.writing.memory_reclaim``."""
         try:
-            with contextlib.closing(await asyncio.start_unix_server(self._answer_job, sock=listen_for_jobs())):
+            with contextlib.closing(
+                await asyncio.start_unix_server(self._answer_job, sock=listen_for_jobs())
+            ):
                 await self._closed.wait()
         except OSError as error:
             self._problem = self._problem or f"it could not give way to jobs: {error}"

@@ -18,7 +18,13 @@ from workers.agent.parts import AgentParts
 from workers.agent.ranks.gpu_memory import GpuOccupied
 from workers.checkpoint.catalog import staged_name
 from workers.contract.agent_messages import BrokenLink, LaunchOrder
-from workers.contract.orders import AdoptActiveNodes, FetchParts, LaunchRanks, OpenRendezvous, PrepareFiles
+from workers.contract.orders import (
+    AdoptActiveNodes,
+    FetchParts,
+    LaunchRanks,
+    OpenRendezvous,
+    PrepareFiles,
+)
 from workers.logs.retention import RetentionSchedule, remove_old_logs
 from workers.policy.model.actions import DropSnapshots, RestartRank
 from workers.preparation.working_dir import find_missing_files
@@ -205,7 +211,9 @@ class GenerationController:
     def _launch_ranks(self, order: LaunchOrder) -> None:
         if not self.is_stopped:
             previous = f"generation {self._ranks.generation}"
-            raise RuntimeError(f"generation {order.generation} cannot start before {previous} is stopped")
+            raise RuntimeError(
+                f"generation {order.generation} cannot start before {previous} is stopped"
+            )
         self._hosts = order.hosts or self._hosts
         self._parts.network.trust_hosts(self._hosts)
         self._snapshots.prepare_launch(order)
@@ -228,7 +236,9 @@ class GenerationController:
     def _remove_old_logs(self, generation: int) -> None:
         ranks = self._context.all_ranks
         if self._log_retention.take_turn(ranks, self._ranks.printed_bytes):
-            self._tasks.start_quietly(run_in_thread(remove_old_logs, self._context.home, ranks, generation))
+            self._tasks.start_quietly(
+                run_in_thread(remove_old_logs, self._context.home, ranks, generation)
+            )
 
     def _open_next_store(self, generation: int) -> None:
         """Open a generation's store in advance, so that a recovery need not wait for it."""

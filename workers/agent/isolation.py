@@ -1,4 +1,6 @@
-"""The first thing that the agent and the coordinator of an isolated job do: use root's rights once, then give them up."""
+"""The first thing that the agent and the coordinator of an isolated job do: use root's rights once,
+then give them up.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +45,13 @@ REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)
 
 @dataclass(frozen=True)
 class IsolationResult:
-    """``problem``: why the job must not run here. ``warning``: what is not enforced. ``key``: signs files that the job must not forge.
+    """``problem``: why the job must not run here.
 
-    ``is_transient``: the problem may be an outage or a fault of this node, so the job deserves another attempt."""
+    ``warning``: what is not enforced. ``key``: signs files that the job must not forge.
+
+    ``is_transient``: the problem may be an outage or a fault of this node, so the job deserves
+    another attempt.
+    """
 
     problem: str | None = None
     warning: str | None = None
@@ -55,7 +61,10 @@ class IsolationResult:
 
 
 def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult:
-    """Become the job's Unix user, if it has one. ``mark``: of the agent's node; None for a coordinator."""
+    """Become the job's Unix user, if it has one.
+
+    ``mark``: of the agent's node; None for a coordinator.
+    """
     user = spec.unix_user
     if user is None or (user.optional and os.geteuid() != 0):
         return _keep_user(mark)
@@ -69,7 +78,10 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
         # A wrong setup already shows in the coordinator of a new job.
         is_transient = error.errno not in REFUSALS or mark is not None or spec.first_generation > 0
         if os.geteuid() == 0:
-            problem += ". Root must be able to write in the storage. In a container, project_uids must be among its ids"
+            problem += (
+                ". Root must be able to write in the storage. "
+                "In a container, project_uids must be among its ids"
+            )
     if os.geteuid() == 0:
         with contextlib.suppress(OSError, UserSwitchError):
             switch_user(make_nobody())  # even a refused job has paths that this process would open
@@ -77,7 +89,10 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
 
 
 def _keep_user(mark: str | None) -> IsolationResult:
-    """Make the node's folders before the agent reads a state there. Another user could have planted one."""
+    """Make the node's folders before the agent reads a state there.
+
+    Another user could have planted one.
+    """
     try:
         if mark:
             make_folders(mark)
@@ -93,7 +108,10 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         raise UserSwitchError(user.refusal)
     check_ray(user.name)
     if not has_tls:
-        raise UserSwitchError(f"{user.name} could intercept Ray's token, and so run programs as root; ask an admin to {TURN_ON_TLS}")
+        raise UserSwitchError(
+            f"{user.name} could intercept Ray's token, and so run programs as root; "
+            f"ask an admin to {TURN_ON_TLS}"
+        )
     roots_cache = cache.cache_root()
     with contextlib.suppress(OSError):  # most jobs need no cache
         # Or a job could come first, and own the folder above all caches.
@@ -114,9 +132,14 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         record_group(mark)
         _prepare_local_folders(account, home, spec)
         try:
-            cgroups = memory_limits.limit_job(mark, int(spec.resources.memory_gb * 2**30), account.pw_uid)
+            cgroups = memory_limits.limit_job(
+                mark, int(spec.resources.memory_gb * 2**30), account.pw_uid
+            )
         except OSError as error:
-            warning = f"resources.memory_gb is not enforced on a node: {error}. Ask an operator to let its Ray create cgroups"
+            warning = (
+                f"resources.memory_gb is not enforced on a node: {error}. "
+                "Ask an operator to let its Ray create cgroups"
+            )
 
     switch_user(account, device_groups() if home else ())
     if mark:
@@ -128,7 +151,10 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
 
 
 def _switch_to_client_certificate() -> bool:
-    """Change to a certificate that a job may see. Return False if Ray does not use KeepStep's certificates. Raises OSError."""
+    """Change to a certificate that a job may see.
+
+    Return False if Ray does not use KeepStep's certificates. Raises OSError.
+    """
     # Workers without a Unix user save the time and memory of this import.
     from workers.system import ray_tls
 
@@ -166,11 +192,17 @@ def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_pass
 
 
 def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
-    """After the switch, raise CannotSwitch if the user has too few rights or too many. Raises OSError in an outage."""
+    """After the switch, raise CannotSwitch if the user has too few rights or too many.
+
+    Raises OSError in an outage.
+    """
     for folder in CODE_FOLDERS:
         _require_access(folder, MOVE_CODE)
         if os.access(folder, os.W_OK):  # even with the sticky bit
-            raise UserSwitchError(f"that user could add code to {folder}; ask an admin to let only root write to Python and its packages")
+            raise UserSwitchError(
+                f"that user could add code to {folder}; "
+                "ask an admin to let only root write to Python and its packages"
+            )
         _forbid_replacing_in(folder)
     for folder in (roots_cache, SHM, TMP, LINKS):
         _forbid_replacing_in(folder.parent)
@@ -180,12 +212,22 @@ def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
 
 
 def _forbid_replacing_in(folder: Path) -> None:
-    """Raise CannotSwitch if the user could replace what others keep in ``folder``. Root and other projects run code from there."""
+    """Raise CannotSwitch if the user could replace what others keep in ``folder``.
+
+    Root and other projects run code from there.
+    """
     for place in filter(os.path.exists, _list_folders_on_path(folder)):
         info = place.stat()
-        if info.st_uid == os.getuid() or (os.access(place, os.W_OK) and not info.st_mode & stat.S_ISVTX):
-            remedy = "ask an admin to make root its owner, and to run `chmod go-w` on it. For a shared folder, `chmod +t` is enough"
-            raise UserSwitchError(f"that user could replace the code of others in {place}; {remedy}")
+        if info.st_uid == os.getuid() or (
+            os.access(place, os.W_OK) and not info.st_mode & stat.S_ISVTX
+        ):
+            remedy = (
+                "ask an admin to make root its owner, and to run `chmod go-w` on it. "
+                "For a shared folder, `chmod +t` is enough"
+            )
+            raise UserSwitchError(
+                f"that user could replace the code of others in {place}; {remedy}"
+            )
 
 
 def _list_folders_on_path(folder: Path) -> list[Path]:
@@ -211,7 +253,10 @@ def _beside_cache(suffix: str) -> Path:
 
 
 def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: GroupSpec) -> None:
-    """Choose the user's cache. Create its folders where it cannot, or where another user could come first."""
+    """Choose the user's cache.
+
+    Create its folders where it cannot, or where another user could come first.
+    """
     own_cache = _beside_cache(f".{account.pw_uid}")
     os.environ[cache.ROOT] = str(own_cache)
     for folder in filter(None, (own_cache, home)):

@@ -1,6 +1,7 @@
 """Track the coordinator that leads an agent, and detect when there is none any more.
 
-An agent without a leader must end itself. No one else can reach it, and another placement of the job may soon train in its place.
+An agent without a leader must end itself. No one else can reach it, and another placement of the
+job may soon train in its place.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ class StaleLeader(Exception):
 
 
 class LeaderTracker:
-    """The coordinator that the agent on the node ``node_id`` follows. ``term``: the highest term that has given orders."""
+    """The coordinator that the agent on the node ``node_id`` follows.
+
+    ``term``: the highest term that has given orders.
+    """
 
     def __init__(self, node_id: str) -> None:
         self.term = 0
@@ -48,7 +52,9 @@ class LeaderTracker:
     def accept(self, term: int) -> None:
         """Record contact with the leader. Raises StaleLeader if a newer one has taken over."""
         if term < self.term:
-            raise StaleLeader(f"the coordinator of term {term} was replaced by that of term {self.term}")
+            raise StaleLeader(
+                f"the coordinator of term {term} was replaced by that of term {self.term}"
+            )
         self.term = term
         self._last_contact = seconds_since_boot()
         self._last_contact_awake = time.monotonic()
@@ -57,16 +63,24 @@ class LeaderTracker:
         """Return once there is no leader, or our raylet has ended."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            if _has_ended(self._raylet) or time.monotonic() - self._last_contact_awake > LEADERLESS_S or await self._is_cut_off():
+            if (
+                _has_ended(self._raylet)
+                or time.monotonic() - self._last_contact_awake > LEADERLESS_S
+                or await self._is_cut_off()
+            ):
                 return
 
     @property
     def _silent_s(self) -> float:
-        """Seconds since the last contact, including time suspended: others may have moved on meanwhile, so we ask Ray after waking up."""
+        """Seconds since the last contact, including time suspended: others may have moved on
+        meanwhile, so we ask Ray after waking up.
+        """
         return seconds_since_boot() - self._last_contact
 
     async def _is_cut_off(self) -> bool:
-        """Return whether the leader is silent and Ray reports this node as gone, or does not answer."""
+        """Return whether the leader is silent and Ray reports this node as gone, or does not
+        answer.
+        """
         # Imported late, because it imports Ray.
         from workers.agent.address import NodeGone, find_node_address
 
@@ -80,7 +94,11 @@ class LeaderTracker:
             except NodeGone:
                 break
             except Exception as error:
-                _log.warning("lost contact with the coordinator, and Ray does not confirm that this node is alive: %r", error)
+                _log.warning(
+                    "lost contact with the coordinator, and Ray does not confirm that this node "
+                    "is alive: %r",
+                    error,
+                )
             await asyncio.sleep(RAY_PAUSE_S)
             if confirmed:
                 return False

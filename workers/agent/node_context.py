@@ -22,7 +22,16 @@ RankNote = tuple[int, EventReason, str]  # rank, reason, text
 class NodeContext:
     """A node's place in its group, its folders, and its ways to report to the coordinator."""
 
-    def __init__(self, spec: GroupSpec, index: int, mark: str, shm: Path, tmp: Path, home: Path, notify_change: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        spec: GroupSpec,
+        index: int,
+        mark: str,
+        shm: Path,
+        tmp: Path,
+        home: Path,
+        notify_change: Callable[[], None],
+    ) -> None:
         self.spec = spec  # with the current lineup
         self.index = index
         self.mark = mark  # see ``node_mark``

@@ -74,7 +74,13 @@ class NodeSetup:
     async def _prepare_once(self) -> None:
         spec = self._context.spec
         self._folders.create()
-        working_dir = await run_in_thread(prepare_working_dir, spec.storage_url, spec.job_id, spec.bundle_url, spec.outputs.values())
+        working_dir = await run_in_thread(
+            prepare_working_dir,
+            spec.storage_url,
+            spec.job_id,
+            spec.bundle_url,
+            spec.outputs.values(),
+        )
         runtime = await self._build_runtime(working_dir) if spec.prepares else NODE_RUNTIME
         warm = warm_launcher_for(self._context.spec, runtime, self._cgroups)
         self._launcher.use_runtime(runtime, warm)

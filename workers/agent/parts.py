@@ -39,7 +39,15 @@ from workers.preparation.context import PreparationContext
 from workers.preparation.working_dir import job_home
 from workers.replication.inbox import SnapshotInbox
 from workers.replication.peer_server import PeerServer
-from workers.system.processes import MARK, SHM, container_temporary_folder, end_group, node_mark, remove_folders, temporary_folder
+from workers.system.processes import (
+    MARK,
+    SHM,
+    container_temporary_folder,
+    end_group,
+    node_mark,
+    remove_folders,
+    temporary_folder,
+)
 from workers.system.ray_settings import copy_parent_settings
 from workers.system.unix_users import user_folder
 
@@ -101,7 +109,13 @@ class AgentParts:
 
 
 def open_parts(
-    spec: GroupSpec, place: NodePlace, address: str, adopts: bool, secrets: Secrets, owner: str, notify_change: Callable[[], None]
+    spec: GroupSpec,
+    place: NodePlace,
+    address: str,
+    adopts: bool,
+    secrets: Secrets,
+    owner: str,
+    notify_change: Callable[[], None],
 ) -> AgentParts:
     """Take over this node for a job. ``Agent`` explains the arguments."""
     loop = asyncio.get_running_loop()
@@ -136,7 +150,9 @@ def open_parts(
     if adopts and not spec.in_container:
         launcher.adopt_orphans()
     variables = node_environment(os.environ) | {MARK: mark, "TMPDIR": str(context.tmp)}
-    preparation = PreparationContext(spec, place.label, context.tmp, variables, environment.secrets.values, notify_from_thread)
+    preparation = PreparationContext(
+        spec, place.label, context.tmp, variables, environment.secrets.values, notify_from_thread
+    )
 
     # Copy metrics, logs and files to storage.
     recorder = _start_recorder(context, inherited)
@@ -173,7 +189,9 @@ def open_parts(
     )
 
 
-def _make_context(spec: GroupSpec, index: int, mark: str, notify_change: Callable[[], None]) -> NodeContext:
+def _make_context(
+    spec: GroupSpec, index: int, mark: str, notify_change: Callable[[], None]
+) -> NodeContext:
     tmp = temporary_folder(mark)
     # With a Unix user, the engine of a warm container would die with the attempt's cgroup.
     if spec.warm and spec.in_container and user_folder(SHM) == SHM:
@@ -186,7 +204,13 @@ def _start_recorder(context: NodeContext, inherited: SnapshotLineage | None) -> 
     """Store the metrics that a lost attempt has left here, then record those of this attempt."""
 
     def make_recorder(attempt: int) -> MetricRecorder:
-        return MetricRecorder(context.shm, context.spec.storage_url, attempt, context.mask.text, context.storage.require_mounted)
+        return MetricRecorder(
+            context.shm,
+            context.spec.storage_url,
+            attempt,
+            context.mask.text,
+            context.storage.require_mounted,
+        )
 
     if inherited:
         lost_attempt, _ = inherited.generation

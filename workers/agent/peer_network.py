@@ -13,7 +13,13 @@ from workers.network.link_probes import LinkMonitor
 class PeerNetwork:
     """Knows this node's addresses, the hosts that may connect, and the links to its neighbors."""
 
-    def __init__(self, context: NodeContext, address: str, addresses: tuple[str, ...], create_folders: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        address: str,
+        addresses: tuple[str, ...],
+        create_folders: Callable[[], None],
+    ) -> None:
         self._shm = context.shm
         self._create_folders = create_folders
         self._trusted_hosts: Sequence[str] = ()

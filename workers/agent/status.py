@@ -55,7 +55,9 @@ def read_progress(parts: AgentParts, only_urgent: bool = False) -> None:
         parts.context.notify_change()
 
 
-def collect_status(parts: AgentParts, generations: GenerationController, changes: StatusChanges, incarnation: str) -> AgentStatus:
+def collect_status(
+    parts: AgentParts, generations: GenerationController, changes: StatusChanges, incarnation: str
+) -> AgentStatus:
     """Return the node's status with the ranks' newest progress. Secrets are masked."""
     context = parts.context
     ranks = parts.ranks

@@ -1,6 +1,7 @@
-"""Finds out whether this node can use the job's folder, by trying it. ``workers.policy.recovery.storage_wait`` decides what follows.
+"""Finds out whether this node can use the job's folder, by trying it.
 
-Probes run at starts, stops and failures, never while all ranks train. One that fails repeats itself until it passes.
+``workers.policy.recovery.storage_wait`` decides what follows. Probes run at starts, stops and
+failures, never while all ranks train. One that fails repeats itself until it passes.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ PROBE_BYTES = 8192  # too many for an inode to hold
 
 
 class StorageProbe:
-    """``problem``: why the newest try of ``test`` has failed. ``is_awaited``: the verdict on a rank depends on the running try."""
+    """``problem``: why the newest try of ``test`` has failed.
+
+    ``is_awaited``: the verdict on a rank depends on the running try.
+    """
 
     def __init__(self, test: Callable[[], None], changed: Callable[[], None]) -> None:
         self._test = test
@@ -83,18 +87,27 @@ class StorageProbe:
 
 
 class StorageMonitor:
-    """``expects_owner``: the job has claimed its folder, so one without an owner record is not the real one."""
+    """``expects_owner``: the job has claimed its folder, so one without an owner record is not the
+    real one.
+    """
 
     def __init__(self, spec: GroupSpec, index: int, changed: Callable[[], None]) -> None:
         self._url = spec.storage_url
         self._name = f".probe-{index}"
         self.expects_owner = spec.owns_folder
         self.is_local = local_path(spec.storage_url) is not None  # then ranks run inside it
-        self.reading, self.writing = StorageProbe(self.require_mounted, changed), StorageProbe(self._write, changed)
+        self.reading, self.writing = (
+            StorageProbe(self.require_mounted, changed),
+            StorageProbe(self._write, changed),
+        )
 
     @property
     def status(self) -> StorageStatus:
-        return StorageStatus(self.reading.problem, self.writing.problem, self.reading.is_awaited or self.writing.is_awaited)
+        return StorageStatus(
+            self.reading.problem,
+            self.writing.problem,
+            self.reading.is_awaited or self.writing.is_awaited,
+        )
 
     def expect_owner(self) -> None:
         """Record that the job has claimed its folder."""

@@ -34,7 +34,13 @@ STRANGER_POLL_S = 2.0  # the kernel's table of sockets takes milliseconds to rea
 class AgentSupervisor:
     """Runs the loops that watch ranks, launcher, folders, neighbors and the coordinator."""
 
-    def __init__(self, parts: AgentParts, generations: GenerationController, leader: LeaderTracker, wake_up: asyncio.Event) -> None:
+    def __init__(
+        self,
+        parts: AgentParts,
+        generations: GenerationController,
+        leader: LeaderTracker,
+        wake_up: asyncio.Event,
+    ) -> None:
         self._parts = parts
         self._context = parts.context
         self._ranks = parts.ranks
@@ -135,7 +141,9 @@ class AgentSupervisor:
         while not self._context.is_closed:
             await asyncio.sleep(STRANGER_POLL_S)
             with contextlib.suppress(OSError):
-                await asyncio.to_thread(report_untrusted_peers_at, self._context.shm, self._ranks.ports())
+                await asyncio.to_thread(
+                    report_untrusted_peers_at, self._context.shm, self._ranks.ports()
+                )
 
     async def _exit_without_leader(self) -> None:
         """End everything and exit once no coordinator can reach this agent any more."""

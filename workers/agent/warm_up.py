@@ -1,6 +1,8 @@
-"""Gets a free node ready to take over a job: it builds the runtime and starts a launcher, as an agent would, but no rank.
+"""Gets a free node ready to take over a job: it builds the runtime and starts a launcher, as an
+agent would, but no rank.
 
-Only the node's cache and its warm launchers stay. A temporary folder stands in for the job's own, which is only read.
+Only the node's cache and its warm launchers stay. A temporary folder stands in for the job's own,
+which is only read.
 """
 
 from __future__ import annotations
@@ -39,14 +41,23 @@ PROBLEM_CHARACTERS = 500
 
 
 class NodeWarmUp:
-    """The Ray actor. It serves one call, because it may give up root. The end of its process removes all that it has started."""
+    """The Ray actor.
+
+    It serves one call, because it may give up root. The end of its process removes all that it has
+    started.
+    """
 
     def run(self, spec: GroupSpec, secrets: Secrets, owner: str) -> str | None:
-        """Return why the node is not warm; None if it is. ``spec``: the job's, with an id of its own and only this node."""
+        """Return why the node is not warm; None if it is.
+
+        ``spec``: the job's, with an id of its own and only this node.
+        """
         try:
             asyncio.run(_warm_up(spec, secrets, node_mark(spec.key, 0, owner)))
         except Exception as error:  # storage libraries raise many types
-            return SecretMask(secrets.values.values()).text(f"{type(error).__name__}: {error}")[:PROBLEM_CHARACTERS]
+            return SecretMask(secrets.values.values()).text(f"{type(error).__name__}: {error}")[
+                :PROBLEM_CHARACTERS
+            ]
         return None
 
 
@@ -77,7 +88,9 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     environment = JobEnvironment(context, find_interface(get_node_ip_address()))
     environment.use_secrets(secrets)
     env = node_environment(os.environ) | {MARK: mark, "TMPDIR": str(tmp)}
-    preparation = PreparationContext(spec, spec.nodes[0].label, tmp, env, environment.secrets.values, lambda: None)
+    preparation = PreparationContext(
+        spec, spec.nodes[0].label, tmp, env, environment.secrets.values, lambda: None
+    )
     runtime = prepare_node(preparation, is_first=False)
     warm = warm_launcher_for(spec, runtime, isolation.cgroups)
     if warm is None:
@@ -93,10 +106,16 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
 
 
 def _show_first_gpus(count: int) -> None:
-    """List the GPUs that an agent would get on a free node, because imports may read that variable."""
+    """List the GPUs that an agent would get on a free node, because imports may read that
+    variable.
+    """
     if count:
         name = (detect_vendor() or NVIDIA).visible
-        of_node = os.environ[name].split(",") if os.environ.get(name) else [str(number) for number in range(count)]
+        of_node = (
+            os.environ[name].split(",")
+            if os.environ.get(name)
+            else [str(number) for number in range(count)]
+        )
         os.environ[name] = ",".join(of_node[:count])
 
 
@@ -113,7 +132,12 @@ def _copy_job(spec: GroupSpec, home: Path) -> None:
     if folder and (planted := explain_planted(folder)):
         raise CannotPrepare(planted)
     for name in (lock.NAME, image_pull.PIN) if spec.in_container else (lock.NAME,):
-        (home / name).write_bytes(read_small_file(open_folder(spec.storage_url), name, resolver.LARGEST_LOCK))
+        (home / name).write_bytes(
+            read_small_file(open_folder(spec.storage_url), name, resolver.LARGEST_LOCK)
+        )
     outside = lock.list_external_packages(lock.PackageLock.parse((home / lock.NAME).read_text()))
     if outside:
-        raise CannotPrepare(f"{outside[0]} comes from a folder outside of the job's code, so only the job itself can build it")
+        raise CannotPrepare(
+            f"{outside[0]} comes from a folder outside of the job's code, "
+            "so only the job itself can build it"
+        )

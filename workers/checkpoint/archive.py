@@ -1,7 +1,7 @@
 """Stream a whole checkpoint as a tar archive, without copying it to memory or disk first.
 
-Every byte is checked against the manifest. If a file is damaged, the archive breaks off, so a client that knows its size sees that it is
-incomplete.
+Every byte is checked against the manifest. If a file is damaged, the archive breaks off, so a
+client that knows its size sees that it is incomplete.
 """
 
 from __future__ import annotations
@@ -21,10 +21,15 @@ RECORD = tarfile.RECORDSIZE
 CHUNK = 1 << 20  # bytes; the server holds two or three chunks in memory per slow client
 
 
-def stream_archive(url: str, reserve: Callable[[int], None] = lambda size: None) -> tuple[int, Generator[bytes]]:
-    """Return the size in bytes and the archive in chunks. Raises StateError if the manifest is damaged, OSError.
+def stream_archive(
+    url: str, reserve: Callable[[int], None] = lambda size: None
+) -> tuple[int, Generator[bytes]]:
+    """Return the size in bytes and the archive in chunks.
 
-    ``reserve`` gets the bytes of memory that its list of files holds."""
+    Raises StateError if the manifest is damaged, OSError.
+
+    ``reserve`` gets the bytes of memory that its list of files holds.
+    """
     folder = open_folder(url)
     manifest, manifest_size = read_manifest(folder, scan=True)
     files = [_describe_manifest(folder, manifest_size), *manifest.files]
@@ -43,7 +48,9 @@ def _describe_manifest(folder: LocalFolder | RemoteFolder, size: int) -> FileEnt
     return FileEntry(MANIFEST, size, digest.hexdigest())
 
 
-def _chunks(folder: LocalFolder | RemoteFolder, name: str, files: list[FileEntry], end: int) -> Generator[bytes]:
+def _chunks(
+    folder: LocalFolder | RemoteFolder, name: str, files: list[FileEntry], end: int
+) -> Generator[bytes]:
     for file in files:
         yield _header(f"{name}/{file.name}", file.bytes)
         yield from read_verified_chunks(folder, file, CHUNK)

@@ -1,6 +1,7 @@
 """The checkpoints of a job in storage: list, verify, stage into a node's memory, remove.
 
-- If a checkpoint cannot be used, we return a Problem. It says whether the data is damaged or something else is wrong.
+- If a checkpoint cannot be used, we return a Problem. It says whether the data is damaged or
+  something else is wrong.
 - A staged folder gets its final name only after all bytes are verified.
 - To remove a checkpoint, we delete its manifest first.
 """
@@ -67,7 +68,10 @@ class StagingMemoryError(StateError):
 
 @dataclass(frozen=True)
 class CheckpointRef:
-    """A checkpoint folder. If its manifest already shows that it cannot be used, ``problem`` is set and ``record`` is None."""
+    """A checkpoint folder.
+
+    If its manifest already shows that it cannot be used, ``problem`` is set and ``record`` is None.
+    """
 
     url: str
     step: int
@@ -84,10 +88,16 @@ class CheckpointRef:
         return self.record is None or self.record.finite
 
 
-def list_checkpoints(storage_url: str, *, scan: bool = False, deadline: float = math.inf) -> list[CheckpointRef]:
-    """List the checkpoints, newest first. Reads only manifests. Raises OSError if storage itself cannot be read.
+def list_checkpoints(
+    storage_url: str, *, scan: bool = False, deadline: float = math.inf
+) -> list[CheckpointRef]:
+    """List the checkpoints, newest first.
 
-    ``scan``: limit the memory, as the server must. ``deadline``: raise TimeoutError after this ``time.monotonic()``."""
+    Reads only manifests. Raises OSError if storage itself cannot be read.
+
+    ``scan``: limit the memory, as the server must. ``deadline``: raise TimeoutError after this
+    ``time.monotonic()``.
+    """
     root = open_folder(storage_url).child(FOLDER)
     names = root.folders()
     if scan and len(names) > MOST_SCANNED:
@@ -104,33 +114,60 @@ def list_checkpoints(storage_url: str, *, scan: bool = False, deadline: float = 
         try:
             record = _record(folder, scan=scan)
             if (record.step, record.attempt, record.generation) != parsed:
-                raise StateError(f"its manifest belongs to step {record.step}, attempt {record.attempt}; the folder was renamed")
+                raise StateError(
+                    f"its manifest belongs to step {record.step}, attempt {record.attempt}; "
+                    "the folder was renamed"
+                )
             refs.append(CheckpointRef(folder.url, *parsed, None, True, record))
         except StateError as error:
-            refs.append(CheckpointRef(folder.url, *parsed, classify_read_error(error), folder.size(MANIFEST) is not None))
+            refs.append(
+                CheckpointRef(
+                    folder.url,
+                    *parsed,
+                    classify_read_error(error),
+                    folder.size(MANIFEST) is not None,
+                )
+            )
         except OSError as error:
             storage_error = error
             refs.append(CheckpointRef(folder.url, *parsed, classify_read_error(error), True))
     if storage_error is not None and all(ref.problem for ref in refs):
         raise storage_error  # storage failed, not the checkpoints
-    marks = [match for file in root.files() if (match := _ROLLBACK.fullmatch(file.name))] if refs else []
-    return _apply_marks(sorted(refs, key=lambda r: age_key(r.step, r.attempt, r.generation), reverse=True), marks)
+    marks = (
+        [match for file in root.files() if (match := _ROLLBACK.fullmatch(file.name))]
+        if refs
+        else []
+    )
+    return _apply_marks(
+        sorted(refs, key=lambda r: age_key(r.step, r.attempt, r.generation), reverse=True), marks
+    )
 
 
 def mark_abandoned(storage_url: str, rollback: Rollback) -> None:
-    """Tell all readers of the catalog about a rollback. The file is empty, so it fits on a full disk. Raises StateError, OSError."""
+    """Tell all readers of the catalog about a rollback.
+
+    The file is empty, so it fits on a full disk. Raises StateError, OSError.
+    """
     root = open_folder(storage_url).child(FOLDER)
     if root.exists():
-        root.write(f"abandoned-after-{rollback.good_step}-a{rollback.attempt}-g{rollback.generation}", [], make_folder=False)
+        root.write(
+            f"abandoned-after-{rollback.good_step}-a{rollback.attempt}-g{rollback.generation}",
+            [],
+            make_folder=False,
+        )
 
 
 def first_after_rollbacks(storage_url: str) -> tuple[int, int]:
     """Return the first (attempt, generation) that no mark abandons. Raises OSError."""
-    marks = (_ROLLBACK.fullmatch(file.name) for file in open_folder(storage_url).child(FOLDER).files())
+    marks = (
+        _ROLLBACK.fullmatch(file.name) for file in open_folder(storage_url).child(FOLDER).files()
+    )
     return max(((int(mark[2]), int(mark[3]) + 1) for mark in marks if mark), default=(0, 0))
 
 
-def _apply_marks(newest_first: Sequence[CheckpointRef], marks: Sequence[re.Match[str]]) -> list[CheckpointRef]:
+def _apply_marks(
+    newest_first: Sequence[CheckpointRef], marks: Sequence[re.Match[str]]
+) -> list[CheckpointRef]:
     """Flag the abandoned checkpoints in one pass, because a job can forge any number of marks."""
     rollbacks = sorted((int(mark[2]), int(mark[3]), int(mark[1])) for mark in marks)
     refs = []
@@ -138,7 +175,11 @@ def _apply_marks(newest_first: Sequence[CheckpointRef], marks: Sequence[re.Match
     for ref in newest_first:
         while rollbacks and rollbacks[-1][:2] >= (ref.attempt, ref.generation):
             good_step = min(good_step, rollbacks.pop()[2])
-        refs.append(replace(ref, abandoned=True, record=ref.record and replace(ref.record, ruined=True)) if ref.step > good_step else ref)
+        refs.append(
+            replace(ref, abandoned=True, record=ref.record and replace(ref.record, ruined=True))
+            if ref.step > good_step
+            else ref
+        )
     return refs
 
 
@@ -147,14 +188,22 @@ def find_imported_checkpoint(url: str, step: int) -> CheckpointRef:
     try:
         record = _record(open_checkpoint(url))
         if record.step != step:
-            raise StateError(f"it was replaced by a checkpoint of step {record.step} after the job was submitted")
+            raise StateError(
+                f"it was replaced by a checkpoint of step {record.step} after the job was submitted"
+            )
         return CheckpointRef(url, step, record.attempt, record.generation, None, True, record)
     except StateError as error:
-        return CheckpointRef(url, step, 0, 0, classify_read_error(type(error)(f"{url}: {error}")), True)
+        return CheckpointRef(
+            url, step, 0, 0, classify_read_error(type(error)(f"{url}: {error}")), True
+        )
 
 
 def inspect_checkpoint(url: str, world_size: int | None) -> int:
-    """Return the step of any checkpoint, if its files are complete and ``world_size`` ranks can use it. Raises StateError, OSError."""
+    """Return the step of any checkpoint, if its files are complete and ``world_size`` ranks can use
+    it.
+
+    Raises StateError, OSError.
+    """
     with ExitStack() as stack:
         bundles = OpenBundles(stack)
         folder = open_checkpoint(url, bundles)
@@ -166,15 +215,26 @@ def inspect_checkpoint(url: str, world_size: int | None) -> int:
 
 
 def has_ever_committed(storage_url: str) -> bool:
-    """Return whether a checkpoint was ever committed here. If not, a folder without a manifest is an unfinished write, not a loss."""
+    """Return whether a checkpoint was ever committed here.
+
+    If not, a folder without a manifest is an unfinished write, not a loss.
+    """
     return open_folder(storage_url).child(FOLDER).size(COMMITTED) is not None
 
 
 def find_committed_checkpoint(
     storage_url: str, job_id: str, step: int, attempt: int, generation: int, is_base: bool = False
 ) -> CheckpointRecord | None:
-    """Return the checkpoint of ``step`` that this generation committed; None if there is no valid one. Raises OSError."""
-    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation, is_base))
+    """Return the checkpoint of ``step`` that this generation committed; None if there is no valid
+    one.
+
+    Raises OSError.
+    """
+    folder = (
+        open_folder(storage_url)
+        .child(FOLDER)
+        .child(folder_name(step, attempt, generation, is_base))
+    )
     with suppress(StateError):
         record = _record(folder)
         return record if record.job_id == job_id else None
@@ -187,8 +247,13 @@ def classify_read_error(error: Exception) -> CheckpointProblem:
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
         return CheckpointProblem(RestoreRejection.NO_ROOM, f"shared memory is full: {error}")
     if not isinstance(error, StateError):
-        return CheckpointProblem(RestoreRejection.UNREADABLE, f"it cannot be read: {type(error).__name__}: {error}")
-    why = next((why for kind, why in _NOT_DAMAGED.items() if isinstance(error, kind)), RestoreRejection.DAMAGED)
+        return CheckpointProblem(
+            RestoreRejection.UNREADABLE, f"it cannot be read: {type(error).__name__}: {error}"
+        )
+    why = next(
+        (why for kind, why in _NOT_DAMAGED.items() if isinstance(error, kind)),
+        RestoreRejection.DAMAGED,
+    )
     return CheckpointProblem(why, str(error))
 
 
@@ -198,11 +263,13 @@ _NOT_DAMAGED: dict[type[StateError], RestoreRejection] = {
 }
 
 
-def verify_checkpoint(url: str, files: Sequence[FileEntry] | None = None, *, scan: bool = False) -> CheckpointProblem | None:
+def verify_checkpoint(
+    url: str, files: Sequence[FileEntry] | None = None, *, scan: bool = False
+) -> CheckpointProblem | None:
     """Read and check every byte of a checkpoint. Returns None if all are correct.
 
-    ``files``: read back only this share, and of a frozen file that is known already, only the next slice. ``scan``: see
-    ``list_checkpoints``.
+    ``files``: read back only this share, and of a frozen file that is known already, only the next
+    slice. ``scan``: see ``list_checkpoints``.
     """
     try:
         folder = open_checkpoint(url)
@@ -228,7 +295,10 @@ def _verify_whole(folder: CheckpointFolder, file: FileEntry) -> None:
 
 
 def _uncache(folder: CheckpointFolder, file: FileEntry) -> None:
-    """Drop a file from this machine's page cache. Otherwise its writer would verify its own memory, not the storage."""
+    """Drop a file from this machine's page cache.
+
+    Otherwise its writer would verify its own memory, not the storage.
+    """
     if isinstance(folder, LocalFolder):
         with suppress(OSError), _open_whole(folder, file) as content:
             os.posix_fadvise(content.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
@@ -245,21 +315,32 @@ def list_array_files(url: str) -> list[FileEntry]:
 
 
 def stage_checkpoint(
-    url: str, shm: Path, name: str, ranks: Sequence[int], world_size: int, abandoned: threading.Event | None = None
+    url: str,
+    shm: Path,
+    name: str,
+    ranks: Sequence[int],
+    world_size: int,
+    abandoned: threading.Event | None = None,
 ) -> CheckpointProblem | None:
-    """Copy the share of the node of ``ranks`` to ``shm/name``, and verify it. Returns None if successful.
+    """Copy the share of the node of ``ranks`` to ``shm/name``, and verify it.
 
-    Stops with a problem once ``abandoned`` is set."""
+    Returns None if successful. Stops with a problem once ``abandoned`` is set.
+    """
     new_folder: Path | None = None
     try:
         folder = open_checkpoint(url)
         manifest = read_manifest(folder)[0]
         check_ranks(manifest, world_size)
-        contents, share = open_contents(folder, manifest), assign_old_ranks(ranks, world_size, manifest.world_size)
+        contents, share = (
+            open_contents(folder, manifest),
+            assign_old_ranks(ranks, world_size, manifest.world_size),
+        )
         needed = round(MARGIN * size_of_share(contents, share))
         if needed > (free := reclaim_memory(shm, needed)):
             more = "enlarge shared memory or the memory limit, or use more nodes"
-            raise StagingMemoryError(f"it needs {needed} bytes in {shm}, but only {free} are free; {more}")
+            raise StagingMemoryError(
+                f"it needs {needed} bytes in {shm}, but only {free} are free; {more}"
+            )
         # Its own name, because an earlier call may still hang in storage.
         new_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))
         write_staged(contents, share, new_folder, abandoned)
@@ -299,22 +380,35 @@ def remove_uncommitted(storage_url: str, attempt: int, generation: int) -> list[
     removed = []
     for name in root.folders():
         parsed = parse_folder_name(name)
-        if parsed and parsed[1:] < (attempt, generation) and root.child(name).size(MANIFEST) is None:
+        if (
+            parsed
+            and parsed[1:] < (attempt, generation)
+            and root.child(name).size(MANIFEST) is None
+        ):
             root.child(name).remove_all()
             removed.append(root.child(name).url)
     return removed
 
 
-def discard_failed_write(storage_url: str, step: int, attempt: int, generation: int, is_base: bool = False) -> None:
+def discard_failed_write(
+    storage_url: str, step: int, attempt: int, generation: int, is_base: bool = False
+) -> None:
     """Delete the remains of a failed write, but never a committed checkpoint. Raises OSError."""
-    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation, is_base))
+    folder = (
+        open_folder(storage_url)
+        .child(FOLDER)
+        .child(folder_name(step, attempt, generation, is_base))
+    )
     if folder.size(MANIFEST) is None:
         folder.remove_all()
         remove_unneeded(storage_url, attempt)
 
 
 def remove_checkpoint(url: str) -> bool:
-    """Delete a checkpoint unless it is pinned. The manifest goes first, so that nobody uses a half-deleted one. Raises OSError."""
+    """Delete a checkpoint unless it is pinned.
+
+    The manifest goes first, so that nobody uses a half-deleted one. Raises OSError.
+    """
     folder = open_folder(url)
     if folder.size(PINNED) is not None:
         return False
@@ -353,18 +447,29 @@ def unpin_checkpoint(url: str) -> None:
 
 
 def generation_in_storage(storage_url: str, attempt: int) -> int:
-    """Return the newest generation of ``attempt`` that left a checkpoint, an owner file or a log in the job's folder; -1 if none."""
+    """Return the newest generation of ``attempt`` that left a checkpoint, an owner file or a log in
+    the job's folder; -1 if none.
+    """
     owner = read_owner(storage_url)
     found = [owner.generation] if owner is not None and owner.attempt == attempt else []
     folder = open_folder(storage_url)
     parsed = [parse_folder_name(name) for name in folder.child(FOLDER).folders()]
     found += [p[2] for p in parsed if p is not None and p[1] == attempt]
-    found += [int(name[1:]) for name in folder.child("logs").child(f"a{attempt}").folders() if name[:1] == "g" and name[1:].isdecimal()]
+    found += [
+        int(name[1:])
+        for name in folder.child("logs").child(f"a{attempt}").folders()
+        if name[:1] == "g" and name[1:].isdecimal()
+    ]
     return max(found, default=-1)
 
 
-def read_manifest(folder: CheckpointFolder, *, scan: bool = False) -> tuple[CheckpointManifest, int]:
-    """Return the manifest of a checkpoint and its size in bytes. ``scan``: see ``scan_manifest``. Raises StateError, OSError."""
+def read_manifest(
+    folder: CheckpointFolder, *, scan: bool = False
+) -> tuple[CheckpointManifest, int]:
+    """Return the manifest of a checkpoint and its size in bytes.
+
+    ``scan``: see ``scan_manifest``. Raises StateError, OSError.
+    """
     try:
         if scan:
             return scan_manifest(folder)
@@ -390,7 +495,9 @@ def _record(folder: CheckpointFolder, *, scan: bool = False) -> CheckpointRecord
     return build_checkpoint_record(manifest, folder.url, size)
 
 
-def read_verified_chunks(folder: CheckpointFolder, file: FileEntry, chunk_size: int = CHUNK) -> Iterator[bytes]:
+def read_verified_chunks(
+    folder: CheckpointFolder, file: FileEntry, chunk_size: int = CHUNK
+) -> Iterator[bytes]:
     """Yield the file in chunks. Raises StateError at the end if its size or checksum is wrong."""
     digest = xxhash.xxh3_64()
     size = 0
@@ -404,7 +511,9 @@ def read_verified_chunks(folder: CheckpointFolder, file: FileEntry, chunk_size: 
         raise StateError(f"{file.name} does not match its checksum: its data was changed")
 
 
-def _open_whole(folder: CheckpointFolder, file: FileEntry, bundles: OpenBundles | None = None) -> RawIOBase | BinaryIO:
+def _open_whole(
+    folder: CheckpointFolder, file: FileEntry, bundles: OpenBundles | None = None
+) -> RawIOBase | BinaryIO:
     """Open a file at its end. Raises StateError if it is missing or has another size."""
     try:
         content = folder.open(file.name)

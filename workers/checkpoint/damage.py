@@ -1,4 +1,7 @@
-"""Damage a checkpoint for the drill ``corrupt_checkpoint``. The damage is real, and only a checksum can detect it."""
+"""Damage a checkpoint for the drill ``corrupt_checkpoint``.
+
+The damage is real, and only a checksum can detect it.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +9,26 @@ from keepstep.snapshot.formats.checkpoint_format import PINNED, is_frozen
 from workers.checkpoint.catalog import list_array_files
 from workers.storage.folders import LocalFolder, open_folder
 
-NEWEST_IS_PINNED = "the newest intact checkpoint is pinned, so the drill must not damage it. Wait for the next one, or unpin it"
+NEWEST_IS_PINNED = (
+    "the newest intact checkpoint is pinned, so the drill must not damage it. "
+    "Wait for the next one, or unpin it"
+)
 
 
 def corrupt_byte(url: str) -> str:
-    """Change one byte in the checkpoint's largest file, and say which. A second call does not undo it. Raises StateError, OSError.
+    """Change one byte in the checkpoint's largest file, and say which.
 
-    It spares frozen files, because the previous checkpoint needs them too. Raises ValueError if the checkpoint is pinned."""
+    A second call does not undo it. Raises StateError, OSError. It spares frozen files, because the
+    previous checkpoint needs them too. Raises ValueError if the checkpoint is pinned.
+    """
     folder = open_folder(url)
     if folder.size(PINNED) is not None:
         raise ValueError(NEWEST_IS_PINNED)
-    largest = max((file for file in list_array_files(url) if not is_frozen(file.name)), key=lambda file: file.bytes, default=None)
+    largest = max(
+        (file for file in list_array_files(url) if not is_frozen(file.name)),
+        key=lambda file: file.bytes,
+        default=None,
+    )
     if largest is None:
         raise FileNotFoundError(f"{url} has no array file that the drill could damage")
     at = largest.bytes // 2

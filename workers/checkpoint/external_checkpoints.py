@@ -1,4 +1,5 @@
-"""Opens a checkpoint that ``start_from.path`` names, in place: a folder or a tar, which may be inside a code bundle.
+"""Opens a checkpoint that ``start_from.path`` names, in place: a folder or a tar, which may be
+inside a code bundle.
 
 The URL of a path in a bundle is the bundle's URL, a slash, and the path.
 """
@@ -21,9 +22,14 @@ _IN_BUNDLE = re.compile(r"(.*?/[0-9a-f]{64}\.zip)/(.+)")
 
 
 class PackedFolder:
-    """The files of a checkpoint in an archive. ``member`` returns (an open file, offset, size in bytes), or raises FileNotFoundError."""
+    """The files of a checkpoint in an archive.
 
-    def __init__(self, url: str, member: Callable[[str, ExitStack], tuple[IO[bytes], int, int]]) -> None:
+    ``member`` returns (an open file, offset, size in bytes), or raises FileNotFoundError.
+    """
+
+    def __init__(
+        self, url: str, member: Callable[[str, ExitStack], tuple[IO[bytes], int, int]]
+    ) -> None:
         self.url = url
         self._member = member
 
@@ -41,7 +47,9 @@ CheckpointFolder = LocalFolder | RemoteFolder | PackedFolder
 
 
 class OpenBundles:
-    """Keeps bundles open until ``stack`` closes, because opening one reads its whole list of files."""
+    """Keeps bundles open until ``stack`` closes, because opening one reads its whole list
+    of files.
+    """
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
@@ -49,7 +57,9 @@ class OpenBundles:
 
     def open(self, url: str) -> ZipFile:
         if url not in self._bundles:
-            self._bundles[url] = self._stack.enter_context(open_bundle(_open_stored(url, self._stack)))
+            self._bundles[url] = self._stack.enter_context(
+                open_bundle(_open_stored(url, self._stack))
+            )
         return self._bundles[url]
 
 
@@ -67,7 +77,9 @@ def _open_stored(url: str, stack: ExitStack) -> Any:
     return stack.enter_context(open_folder(folder or "/").open(name))
 
 
-def _open_file(url: str, bundles: OpenBundles | None, stack: ExitStack) -> tuple[IO[bytes], int, int]:
+def _open_file(
+    url: str, bundles: OpenBundles | None, stack: ExitStack
+) -> tuple[IO[bytes], int, int]:
     """Open a file, which may be in a bundle. Returns (the file, 0, its size in bytes)."""
     inside = _IN_BUNDLE.fullmatch(url)
     if not inside:
@@ -82,9 +94,15 @@ def _open_file(url: str, bundles: OpenBundles | None, stack: ExitStack) -> tuple
 
 
 def _open_in_tar(
-    url: str, bundles: OpenBundles | None, members: dict[str, tuple[int, int]], name: str, stack: ExitStack
+    url: str,
+    bundles: OpenBundles | None,
+    members: dict[str, tuple[int, int]],
+    name: str,
+    stack: ExitStack,
 ) -> tuple[IO[bytes], int, int]:
-    """The first call fills ``members``, because listing a tar in a bucket takes one request per file."""
+    """The first call fills ``members``, because listing a tar in a bucket takes one request per
+    file.
+    """
     file = _open_file(url, bundles, stack)[0]
     if not members:
         file.seek(0)

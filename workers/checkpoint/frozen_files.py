@@ -1,8 +1,10 @@
-"""The files with frozen arrays, which the checkpoints of a job share: how we know that one is sound, and when it may go.
+"""The files with frozen arrays, which the checkpoints of a job share: how we know that one is
+sound, and when it may go.
 
-A damaged one ruins all checkpoints that need it. So each generation reads it once in full, and after that, every check reads the next
-slice. A note beside the file says how far the checks have come. Damage removes the note, so the next writer reads all, and writes the file
-again. It keeps its name, which repairs the older checkpoints too.
+A damaged one ruins all checkpoints that need it. So each generation reads it once in full, and
+after that, every check reads the next slice. A note beside the file says how far the checks have
+come. Damage removes the note, so the next writer reads all, and writes the file again. It keeps its
+name, which repairs the older checkpoints too.
 """
 
 from __future__ import annotations
@@ -40,10 +42,17 @@ class FrozenFiles:
         self._reader = url.rpartition(".a")[2]
 
     def check(self, file: FileEntry, report: Callable[[int], None] = lambda size: None) -> None:
-        """Verify the file or its next slice, and ``report`` the bytes of each piece. Raises StateError, OSError."""
+        """Verify the file or its next slice, and ``report`` the bytes of each piece.
+
+        Raises StateError, OSError.
+        """
         turn = self._turn(file)
         blocks = -(-(file.bytes - file.index_bytes) // BLOCK)
-        first, last = (0, blocks) if turn is None else (blocks * turn // SLICES, blocks * (turn + 1) // SLICES)
+        first, last = (
+            (0, blocks)
+            if turn is None
+            else (blocks * turn // SLICES, blocks * (turn + 1) // SLICES)
+        )
         try:
             self._read(file, first * BLOCK, last * BLOCK, report)
         except (StateError, OSError):
@@ -51,7 +60,10 @@ class FrozenFiles:
             raise
         # A full disk must not keep old checkpoints from being removed.
         with suppress(StateError, OSError):
-            self.folder.write(file.name + NOTE, [json.dumps([self._reader, 0 if turn is None else (turn + 1) % SLICES]).encode()])
+            self.folder.write(
+                file.name + NOTE,
+                [json.dumps([self._reader, 0 if turn is None else (turn + 1) % SLICES]).encode()],
+            )
 
     def distrust(self, file: FileEntry) -> None:
         """Make the next check read the whole file."""
@@ -68,7 +80,11 @@ class FrozenFiles:
     def _read(self, file: FileEntry, start: int, end: int, report: Callable[[int], None]) -> None:
         found = self.folder.size(file.name)
         if found != file.bytes:
-            raise StateError(f"{file.name} is missing" if found is None else f"{file.name} has {found} bytes instead of {file.bytes}")
+            raise StateError(
+                f"{file.name} is missing"
+                if found is None
+                else f"{file.name} has {found} bytes instead of {file.bytes}"
+            )
         with self.folder.open(file.name) as content:
             # Read the storage, not this machine's page cache.
             if isinstance(self.folder, LocalFolder):
@@ -90,13 +106,20 @@ def frozen_url(checkpoint_url: str) -> str:
 
 
 def remove_unneeded(storage_url: str, attempt: int) -> None:
-    """Delete the frozen files that no checkpoint needs. Does nothing while one may be in progress, or once ``attempt`` is replaced.
+    """Delete the frozen files that no checkpoint needs.
 
-    A writer has a file in its checkpoint's folder before it looks for a frozen one, so we see every write that counts on one. The caller
-    starts no write meanwhile. Raises OSError."""
+    Does nothing while one may be in progress, or once ``attempt`` is replaced. A writer has a file
+    in its checkpoint's folder before it looks for a frozen one, so we see every write that counts
+    on one. The caller starts no write meanwhile. Raises OSError.
+    """
     root = open_folder(storage_url).child(FOLDER)
     names = [file.name for file in root.child(FROZEN).files()]
-    if not names or (owner := read_owner(storage_url)) is None or owner.attempt != attempt or (needed := _list_needed_files(root)) is None:
+    if (
+        not names
+        or (owner := read_owner(storage_url)) is None
+        or owner.attempt != attempt
+        or (needed := _list_needed_files(root)) is None
+    ):
         return
     for name in names:
         if name.removesuffix(NOTE) not in needed and read_owner(storage_url) == owner:
@@ -106,13 +129,20 @@ def remove_unneeded(storage_url: str, attempt: int) -> None:
 def _list_needed_files(root: LocalFolder | RemoteFolder) -> set[str] | None:
     """Return the names in all manifests, or None if we cannot know what some checkpoint needs.
 
-    Folders with other names count too, because a user may keep a checkpoint by copying or renaming it."""
+    Folders with other names count too, because a user may keep a checkpoint by copying or renaming
+    it.
+    """
     needed: set[str] = set()
     for name in root.folders():
         if parse_folder_name(name) is None and root.child(name).size(MANIFEST) is None:
             continue
         try:
-            needed.update(file.name for file in parse_manifest(read_small_file(root.child(name), MANIFEST, LARGEST_MANIFEST)).files)
+            needed.update(
+                file.name
+                for file in parse_manifest(
+                    read_small_file(root.child(name), MANIFEST, LARGEST_MANIFEST)
+                ).files
+            )
         except (FileNotFoundError, StateError):
             # In progress, too new, or damaged: retention removes that one in its turn.
             return None

@@ -1,6 +1,8 @@
-"""How the server reads a manifest. Parsing can take 50 times its size, so a large one is only scanned for what the server needs.
+"""How the server reads a manifest.
 
-The scan relies on the form that every release has written: sorted keys, no spaces, and no user's name as a key.
+Parsing can take 50 times its size, so a large one is only scanned for what the server needs. The
+scan relies on the form that every release has written: sorted keys, no spaces, and no user's name
+as a key.
 """
 
 from __future__ import annotations
@@ -45,11 +47,16 @@ _FIELD_OR_FILE = re.compile(
 
 
 def scan_manifest(folder: CheckpointFolder) -> tuple[CheckpointManifest, int]:
-    """Return a manifest and its size in bytes. A large one lacks nodes, trees and the places of indexes. Raises StateError, OSError."""
+    """Return a manifest and its size in bytes.
+
+    A large one lacks nodes, trees and the places of indexes. Raises StateError, OSError.
+    """
     with folder.open(MANIFEST) as file:
         size = file.seek(0, os.SEEK_END)
         if size > LARGEST_MANIFEST:
-            raise StateError(f"{MANIFEST} has more than {LARGEST_MANIFEST} bytes, so KeepStep did not write it")
+            raise StateError(
+                f"{MANIFEST} has more than {LARGEST_MANIFEST} bytes, so KeepStep did not write it"
+            )
         file.seek(0)
         if size <= LARGEST_PARSED:
             return parse_manifest(b"".join(_read_chunks(file, size))), size
@@ -73,7 +80,8 @@ def _read_body(file: RawIOBase | BinaryIO, size: int) -> Iterator[bytes]:
     opening = _OPENING.fullmatch(start)
     if opening is None:  # if it was only reformatted, nodes can still restore it
         raise IncompatibleCheckpoint(
-            f"the server reads a manifest of over {LARGEST_PARSED} bytes only in the form that KeepStep wrote. Put the original file back"
+            f"the server reads a manifest of over {LARGEST_PARSED} bytes only in the form that "
+            "KeepStep wrote. Put the original file back"
         )
     digest = xxhash.xxh3_64()
     for chunk in _read_chunks(file, size - _OPENING_BYTES - len(_CLOSING)):
@@ -99,7 +107,9 @@ def _build_manifest(matches: Iterable[re.Match[bytes]]) -> CheckpointManifest:
     files = []
     for found in matches:
         if found["field"] is None:
-            files.append(FileEntry(found["name"].decode(), int(found["bytes"]), found["xxh3"].decode()))
+            files.append(
+                FileEntry(found["name"].decode(), int(found["bytes"]), found["xxh3"].decode())
+            )
             check_file_count(len(files))
         elif (name := found["field"].decode()) in fields:
             raise ValueError(f"it has {name} twice")

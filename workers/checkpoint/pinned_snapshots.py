@@ -1,6 +1,7 @@
-"""Reads the snapshots that a checkpoint is made from. Every block is verified before its bytes are handed out.
+"""Reads the snapshots that a checkpoint is made from.
 
-A damaged slot is marked as invalid, so that neither a restart nor another checkpoint chooses it.
+Every block is verified before its bytes are handed out. A damaged slot is marked as invalid, so
+that neither a restart nor another checkpoint chooses it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,14 @@ from pathlib import Path
 import xxhash
 
 from keepstep.snapshot.formats.layout import read_extents
-from keepstep.snapshot.formats.slots import SectionKind, SlotSection, SlotView, invalidate_snapshot, iter_headers, open_slot
+from keepstep.snapshot.formats.slots import (
+    SectionKind,
+    SlotSection,
+    SlotView,
+    invalidate_snapshot,
+    iter_headers,
+    open_slot,
+)
 from keepstep.state.tree import StateError
 
 PIECE_BYTES = 8 << 20  # bytes between two progress reports
@@ -23,7 +31,11 @@ class UnusableSnapshot(StateError):
 
 
 class PinnedPart:
-    """One part of a slot. The description in ``slot`` is verified, but its arrays only through ``pieces``. Raises UnusableSnapshot."""
+    """One part of a slot.
+
+    The description in ``slot`` is verified, but its arrays only through ``pieces``. Raises
+    UnusableSnapshot.
+    """
 
     def __init__(self, slot: SlotSection, checksum: int, shm: Path, rank: int, step: int) -> None:
         self.slot = slot
@@ -47,15 +59,26 @@ class PinnedPart:
         if not invalidate_snapshot(*self._snapshot):
             return UnusableSnapshot(f"the {self.slot.name} was overwritten while it was read")
         remedy = "KeepStep will not use it. If this happens again, test this node's memory"
-        return UnusableSnapshot(f"the {self.slot.name} does not match its checksum, so its bytes changed in shared memory. {remedy}")
+        return UnusableSnapshot(
+            f"the {self.slot.name} does not match its checksum, "
+            f"so its bytes changed in shared memory. {remedy}"
+        )
 
 
 @contextmanager
-def open_pinned(shm: Path, ranks: Sequence[int], step: int) -> Iterator[dict[int, dict[SectionKind, PinnedPart]]]:
-    """Open the snapshots of ``step``, by rank. Raises UnusableSnapshot if one is missing or damaged, or is overwritten meanwhile."""
+def open_pinned(
+    shm: Path, ranks: Sequence[int], step: int
+) -> Iterator[dict[int, dict[SectionKind, PinnedPart]]]:
+    """Open the snapshots of ``step``, by rank.
+
+    Raises UnusableSnapshot if one is missing or damaged, or is overwritten meanwhile.
+    """
     with ExitStack() as stack:
         with _blaming_the_snapshot():
-            slots = {rank: _parts(stack.enter_context(open_slot(shm, rank, step)), shm, rank, step) for rank in ranks}
+            slots = {
+                rank: _parts(stack.enter_context(open_slot(shm, rank, step)), shm, rank, step)
+                for rank in ranks
+            }
         yield slots
         with _blaming_the_snapshot():
             stack.close()
@@ -64,7 +87,10 @@ def open_pinned(shm: Path, ranks: Sequence[int], step: int) -> Iterator[dict[int
 def _parts(slot: SlotView, shm: Path, rank: int, step: int) -> dict[SectionKind, PinnedPart]:
     for _, _, _, header in iter_headers(shm, [rank]):
         if header.complete and header.step == step:
-            return {part: PinnedPart(slot.part(part), header.checksum(part), shm, rank, step) for part in SectionKind}
+            return {
+                part: PinnedPart(slot.part(part), header.checksum(part), shm, rank, step)
+                for part in SectionKind
+            }
     raise StateError(f"the {slot.own.name} was overwritten while it was read")
 
 

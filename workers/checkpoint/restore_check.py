@@ -1,4 +1,5 @@
-"""Reads one node's share of a checkpoint as a restart would, and compares it with the snapshots that it was made from.
+"""Reads one node's share of a checkpoint as a restart would, and compares it with the snapshots
+that it was made from.
 
 The files stream by, so this needs one block of memory, however large they are.
 """
@@ -21,15 +22,27 @@ from workers.checkpoint.pinned_snapshots import PinnedPart, UnusableSnapshot, op
 PinnedSlots = Mapping[int, Mapping[SectionKind, PinnedPart]]
 
 
-def try_restoring_share(url: str, shm: Path, step: int, ranks: Sequence[int], world_size: int, abandoned: threading.Event) -> bool:
-    """Test the own state of ``ranks``, and the shared arrays that their node has written. Return whether the snapshots were still there.
+def try_restoring_share(
+    url: str,
+    shm: Path,
+    step: int,
+    ranks: Sequence[int],
+    world_size: int,
+    abandoned: threading.Event,
+) -> bool:
+    """Test the own state of ``ranks``, and the shared arrays that their node has written.
 
-    Raises StateError if a restart would fail or get other bytes, InterruptedError once ``abandoned`` is set, and the errors of storage."""
+    Return whether the snapshots were still there. Raises StateError if a restart would fail or get
+    other bytes, InterruptedError once ``abandoned`` is set, and the errors of storage.
+    """
     folder = open_checkpoint(url)
     manifest, _ = read_manifest(folder)
     check_ranks(manifest, world_size)
     contents = open_contents(folder, manifest)
-    parts = [*((rank, SectionKind.SHARED) for rank in ranks[:1]), *((rank, SectionKind.OWN) for rank in ranks)]
+    parts = [
+        *((rank, SectionKind.SHARED) for rank in ranks[:1]),
+        *((rank, SectionKind.OWN) for rank in ranks),
+    ]
     with suppress(UnusableSnapshot), open_pinned(shm, ranks, step) as slots:
         for rank, part in parts:
             _compare(contents, rank, part, slots, abandoned)
@@ -51,15 +64,29 @@ def _arrays(contents: CheckpointContents, rank: int, part: SectionKind) -> dict[
     return {path: extent for path, extent in extents.items() if extent.file in written}
 
 
-def _compare(contents: CheckpointContents, rank: int, part: SectionKind, slots: PinnedSlots, abandoned: threading.Event) -> None:
+def _compare(
+    contents: CheckpointContents,
+    rank: int,
+    part: SectionKind,
+    slots: PinnedSlots,
+    abandoned: threading.Event,
+) -> None:
     def differs(path: str) -> StateError:
-        return StateError(f"rank {rank}: {path} differs from the snapshot of step {contents.manifest.step}")
+        return StateError(
+            f"rank {rank}: {path} differs from the snapshot of step {contents.manifest.step}"
+        )
 
     if contents.tree(rank, part) != slots[rank][part].slot.tree:
         raise differs(f"the description of its {part} state")
-    pinned = [parts[part] for parts in slots.values()] if part is SectionKind.SHARED else [slots[rank][part]]
+    pinned = (
+        [parts[part] for parts in slots.values()]
+        if part is SectionKind.SHARED
+        else [slots[rank][part]]
+    )
     holders = {path: holder for holder in pinned for path in holder.slot.arrays}
-    for path, at, data, start, end in _stream_blocks(contents, _arrays(contents, rank, part), abandoned):
+    for path, at, data, start, end in _stream_blocks(
+        contents, _arrays(contents, rank, part), abandoned
+    ):
         slot = holders[path].slot
         # Compares without a copy.
         if not data.startswith(slot.arrays[path][at : at + end - start], start):
@@ -72,9 +99,18 @@ def _compare(contents: CheckpointContents, rank: int, part: SectionKind, slots: 
 def _stream_blocks(
     contents: CheckpointContents, arrays: Mapping[str, FileExtent], abandoned: threading.Event
 ) -> Iterator[tuple[str, int, bytes, int, int]]:
-    """Read each file once. Yield (path, offset in the array, a verified block, start and end of the array's piece in it)."""
+    """Read each file once.
+
+    Yield (path, offset in the array, a verified block, start and end of the array's piece in it).
+    """
     for file in dict.fromkeys(extent.file for extent in arrays.values()):
-        waiting = deque(sorted((at.start, at.start + at.size, path) for path, at in arrays.items() if at.file == file))
+        waiting = deque(
+            sorted(
+                (at.start, at.start + at.size, path)
+                for path, at in arrays.items()
+                if at.file == file
+            )
+        )
         begun: list[tuple[int, int, str]] = []
         first = 0
         for chunk in contents.chunks(FileExtent(file, 0, max(end for _, end, _ in waiting))):
@@ -85,6 +121,12 @@ def _stream_blocks(
             while waiting and waiting[0][0] < stop:
                 begun.append(waiting.popleft())
             for start, end, path in begun:
-                yield path, max(first - start, 0), data, max(start - first, 0), min(end, stop) - first
+                yield (
+                    path,
+                    max(first - start, 0),
+                    data,
+                    max(start - first, 0),
+                    min(end, stop) - first,
+                )
             begun = [array for array in begun if array[1] > stop]
             first = stop

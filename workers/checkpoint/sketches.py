@@ -1,6 +1,7 @@
 """Carries the sketches of the step after a checkpoint from a node's memory to storage and back.
 
-Each node adds one file to the checkpoint's folder. The manifest does not list it, so the checkpoint is valid without it.
+Each node adds one file to the checkpoint's folder. The manifest does not list it, so the checkpoint
+is valid without it.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ _SIZE = struct.Struct("<I")  # before each rank's sketch; 0: it has none
 
 
 def store_sketches(shm: Path, url: str, step: int, ranks: Sequence[int], stored: int) -> int:
-    """Write the sketches that follow ``step``, if there are more than ``stored``. Return their number. Raises StateError, OSError."""
+    """Write the sketches that follow ``step``, if there are more than ``stored``.
+
+    Return their number. Raises StateError, OSError.
+    """
     sketches = [read_sketches(shm, rank).get(step) for rank in ranks]
     count = len(ranks) - sketches.count(None)
     if count <= stored:
@@ -30,13 +34,20 @@ def store_sketches(shm: Path, url: str, step: int, ranks: Sequence[int], stored:
     if folder.size(rank_file(ranks[0])) is None:
         raise FileNotFoundError(f"{url} was removed")
     packed = [sketch.pack() if sketch else b"" for sketch in sketches]
-    folder.write(f"{PREFIX}{ranks[0]}", [_SIZE.pack(len(data)) + data for data in packed], make_folder=False)
+    folder.write(
+        f"{PREFIX}{ranks[0]}", [_SIZE.pack(len(data)) + data for data in packed], make_folder=False
+    )
     return count
 
 
 def deliver_sketches(url: str, shm: Path, ranks: Sequence[int]) -> None:
-    """Give each rank its sketch. The rank checks whether it fits the restored state. Raises StateError, OSError, struct.error."""
-    content = BytesIO(read_small_file(open_folder(url), f"{PREFIX}{ranks[0]}", len(ranks) * MAX_FILE_BYTES))
+    """Give each rank its sketch.
+
+    The rank checks whether it fits the restored state. Raises StateError, OSError, struct.error.
+    """
+    content = BytesIO(
+        read_small_file(open_folder(url), f"{PREFIX}{ranks[0]}", len(ranks) * MAX_FILE_BYTES)
+    )
     for rank in ranks:
         (size,) = _SIZE.unpack(content.read(_SIZE.size))
         sketch = parse_sketch(content.read(size))

@@ -1,7 +1,8 @@
-"""Copies a node's share of a checkpoint into a folder of shared memory, in the format of slots. So ranks and peers need only that format.
+"""Copies a node's share of a checkpoint into a folder of shared memory, in the format of slots.
 
-The folder has the shared part in one file, and a file with the own part of each rank in the share. An image is a header that says where
-the arrays are, then the data of the checkpoint's files as it is.
+So ranks and peers need only that format. The folder has the shared part in one file, and a file
+with the own part of each rank in the share. An image is a header that says where the arrays are,
+then the data of the checkpoint's files as it is.
 """
 
 from __future__ import annotations
@@ -17,13 +18,27 @@ import xxhash
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
 from keepstep.snapshot.formats.file_index import RunningChecksums
 from keepstep.snapshot.formats.layout import ALIGN
-from keepstep.snapshot.formats.slots import COMPLETE, HEADER, NOTHING, OWN_ONLY, SectionKind, slot_path
+from keepstep.snapshot.formats.slots import (
+    COMPLETE,
+    HEADER,
+    NOTHING,
+    OWN_ONLY,
+    SectionKind,
+    slot_path,
+)
 from keepstep.snapshot.reading.remote_shards import SHARED_FILE
 
 
 def assign_old_ranks(ranks: Sequence[int], world_size: int, saved_by: int) -> list[int]:
-    """Return which of the ``saved_by`` old ranks the node of ``ranks`` keeps. Each has one node, which probably needs most of it."""
-    return [old for rank in ranks for old in range(-(-rank * saved_by // world_size), -(-(rank + 1) * saved_by // world_size))]
+    """Return which of the ``saved_by`` old ranks the node of ``ranks`` keeps.
+
+    Each has one node, which probably needs most of it.
+    """
+    return [
+        old
+        for rank in ranks
+        for old in range(-(-rank * saved_by // world_size), -(-(rank + 1) * saved_by // world_size))
+    ]
 
 
 def size_of_share(contents: CheckpointContents, share: Sequence[int]) -> int:
@@ -31,13 +46,20 @@ def size_of_share(contents: CheckpointContents, share: Sequence[int]) -> int:
     return sum(file.bytes for part in _parts(share) for file in contents.files(*part))
 
 
-def write_staged(contents: CheckpointContents, share: Sequence[int], folder: Path, abandoned: threading.Event | None) -> None:
+def write_staged(
+    contents: CheckpointContents,
+    share: Sequence[int],
+    folder: Path,
+    abandoned: threading.Event | None,
+) -> None:
     """Write and verify the files. Raises StateError and OSError, also once ``abandoned`` is set."""
     manifest = contents.manifest
     for rank, part in _parts(share):
         tree = contents.tree(rank, part)
         sums = RunningChecksums()
-        with open(folder / SHARED_FILE if part is SectionKind.SHARED else slot_path(folder, rank, 0), "wb") as out:
+        with open(
+            folder / SHARED_FILE if part is SectionKind.SHARED else slot_path(folder, rank, 0), "wb"
+        ) as out:
             out.seek(HEADER)
             for chunk in _image(contents, rank, part):
                 if abandoned is not None and abandoned.is_set():
@@ -46,15 +68,28 @@ def write_staged(contents: CheckpointContents, share: Sequence[int], folder: Pat
                 out.write(chunk)
             size = out.tell() - HEADER
             # The skeleton has its scalars already, so it passes as a single one.
-            out.write(text := sums.sums() + json.dumps({"skeleton": {"v": 0}, "scalars": [tree.skeleton], "leaves": tree.leaves}).encode())
+            out.write(
+                text := sums.sums()
+                + json.dumps(
+                    {"skeleton": {"v": 0}, "scalars": [tree.skeleton], "leaves": tree.leaves}
+                ).encode()
+            )
             header, checksum = (
                 replace(NOTHING, rank=rank, world_size=manifest.world_size, step=manifest.step),
                 xxhash.xxh3_64_intdigest(text),
             )
             if part is SectionKind.SHARED:
-                header = replace(header, state=COMPLETE, shared_arrays=size, shared_text=len(text), shared_xxh3=checksum)
+                header = replace(
+                    header,
+                    state=COMPLETE,
+                    shared_arrays=size,
+                    shared_text=len(text),
+                    shared_xxh3=checksum,
+                )
             else:
-                header = replace(header, state=OWN_ONLY, own_arrays=size, own_text=len(text), own_xxh3=checksum)
+                header = replace(
+                    header, state=OWN_ONLY, own_arrays=size, own_text=len(text), own_xxh3=checksum
+                )
             out.seek(0)
             out.write(header.pack())
 
@@ -63,14 +98,24 @@ def _parts(share: Sequence[int]) -> list[tuple[int, SectionKind]]:
     return [(0, SectionKind.SHARED), *((rank, SectionKind.OWN) for rank in share)]
 
 
-def _image(contents: CheckpointContents, rank: int, part: SectionKind) -> Iterator[bytes | memoryview]:
-    files = [FileExtent(file.name, 0, file.bytes - file.index_bytes) for file in contents.files(rank, part)]
+def _image(
+    contents: CheckpointContents, rank: int, part: SectionKind
+) -> Iterator[bytes | memoryview]:
+    files = [
+        FileExtent(file.name, 0, file.bytes - file.index_bytes)
+        for file in contents.files(rank, part)
+    ]
     starts = {}
     end = 0
     for file in files:
         starts[file.file], end = end, end + file.size + -file.size % ALIGN
-    places = {path: (starts[at.file] + at.start, at.size) for path, at in contents.extents(rank, part).items()}
-    text = json.dumps({path: {"data_offsets": [start, start + size]} for path, (start, size) in places.items()}).encode()
+    places = {
+        path: (starts[at.file] + at.start, at.size)
+        for path, at in contents.extents(rank, part).items()
+    }
+    text = json.dumps(
+        {path: {"data_offsets": [start, start + size]} for path, (start, size) in places.items()}
+    ).encode()
     text += b" " * (-(8 + len(text)) % ALIGN)
     yield len(text).to_bytes(8, "little") + text
     for file in files:

@@ -1,4 +1,5 @@
-"""What the verification of resumes keeps beside a job's checkpoints: base checkpoints, and marks for retention.
+"""What the verification of resumes keeps beside a job's checkpoints: base checkpoints, and marks
+for retention.
 
 All functions raise StateError and OSError.
 """
@@ -21,7 +22,11 @@ def find_base(storage_url: str, newest: CheckpointRef) -> CatalogEntry | None:
     root = open_folder(storage_url).child(FOLDER)
     for name in root.folders():
         parsed = parse_base_name(name)
-        if parsed is None or parsed[0] >= newest.step or parsed[1:] != (newest.attempt, newest.generation):
+        if (
+            parsed is None
+            or parsed[0] >= newest.step
+            or parsed[1:] != (newest.attempt, newest.generation)
+        ):
             continue
         folder = root.child(name)
         if folder.size(MANIFEST) is not None and has_sketches(folder.url):
@@ -40,11 +45,18 @@ def remove_bases(storage_url: str, attempt: int, generation: int) -> None:
 
 
 def mark_kept(storage_url: str, step: int) -> None:
-    """Tell later attempts, and users who look into the folder, why the checkpoint of ``step`` stays."""
-    text = f"KeepStep keeps the checkpoint of step {step}, because the resume after it differed. See the job's event ResumeDiffers.\n"
+    """Tell later attempts, and users who look into the folder, why the checkpoint of ``step``
+    stays.
+    """
+    text = (
+        f"KeepStep keeps the checkpoint of step {step}, because the resume after it differed. "
+        "See the job's event ResumeDiffers.\n"
+    )
     open_folder(storage_url).child(FOLDER).write(f"kept-step-{step}", [text.encode()])
 
 
 def list_kept_steps(storage_url: str) -> frozenset[int]:
-    matches = (_KEPT.fullmatch(file.name) for file in open_folder(storage_url).child(FOLDER).files())
+    matches = (
+        _KEPT.fullmatch(file.name) for file in open_folder(storage_url).child(FOLDER).files()
+    )
     return frozenset(int(match[1]) for match in matches if match)

@@ -1,7 +1,9 @@
-"""Write pinned snapshots to storage as a checkpoint: each agent writes its node's share, then the coordinator commits the manifest.
+"""Write pinned snapshots to storage as a checkpoint: each agent writes its node's share, then the
+coordinator commits the manifest.
 
-We never overwrite a checkpoint, and write the manifest last. If the shares disagree, we commit nothing. Frozen arrays go into files
-of their own, unless storage has them already: see ``frozen_files``.
+We never overwrite a checkpoint, and write the manifest last. If the shares disagree, we commit
+nothing. Frozen arrays go into files of their own, unless storage has them already: see
+``frozen_files``.
 """
 
 from __future__ import annotations
@@ -45,7 +47,12 @@ from keepstep.state.saved_stages import REPLICA, STAGES
 from keepstep.state.tree import LeafSpec, StateError, safetensors_type
 from workers.checkpoint.catalog import build_checkpoint_record
 from workers.checkpoint.frozen_files import FrozenFiles
-from workers.checkpoint.pinned_snapshots import PIECE_BYTES, PinnedPart, UnusableSnapshot, open_pinned
+from workers.checkpoint.pinned_snapshots import (
+    PIECE_BYTES,
+    PinnedPart,
+    UnusableSnapshot,
+    open_pinned,
+)
 from workers.contract.messages import CheckpointRecord
 from workers.storage.folders import LocalFolder, RemoteFolder, open_folder
 from workers.storage.owner import FolderOwner, check_ownership
@@ -54,7 +61,12 @@ from workers.system.background import start_thread
 SAMPLE_BYTES = 16_384  # of each array; an update with NaN gradients fills whole arrays
 RUINED_SHARE = 0.1  # of all bytes; smaller arrays may use NaN for "no value yet"
 # Element type -> bytes, and the bits of infinity. Without the sign, all larger patterns are NaN.
-_INFINITY = {"F64": (8, 0x7FF << 52), "F32": (4, 0xFF << 23), "F16": (2, 0x1F << 10), "BF16": (2, 0xFF << 7)}
+_INFINITY = {
+    "F64": (8, 0x7FF << 52),
+    "F32": (4, 0xFF << 23),
+    "F16": (2, 0x1F << 10),
+    "BF16": (2, 0xFF << 7),
+}
 
 
 MOST_SHARED_FILES = 64  # every node of a restart opens all of them
@@ -68,7 +80,11 @@ ProgressCallback = Callable[[int, int], None]
 
 @dataclass(frozen=True)
 class _PlannedFile:
-    """A file to write. ``holders``: the slot of each array, by path. ``frozen``: the paths that go into a frozen file instead."""
+    """A file to write.
+
+    ``holders``: the slot of each array, by path. ``frozen``: the paths that go into a frozen file
+    instead.
+    """
 
     name: str
     specs: Sequence[LeafSpec]
@@ -83,7 +99,10 @@ class _PlannedFile:
         return [spec for spec in self.specs if STAGES not in spec.path]
 
     def nan_bytes(self) -> int:
-        return nan_bytes(self.stage_specs, {spec.path: self.holders[spec.path].slot.arrays[spec.path] for spec in self.specs})
+        return nan_bytes(
+            self.stage_specs,
+            {spec.path: self.holders[spec.path].slot.arrays[spec.path] for spec in self.specs},
+        )
 
 
 def write_share(
@@ -98,43 +117,94 @@ def write_share(
     progress: ProgressCallback = lambda written, total: None,
     is_base: bool = False,
 ) -> NodeShare:
-    """Write this node's share of the checkpoint of ``step``. The slots of its ``ranks`` must be pinned at that step.
+    """Write this node's share of the checkpoint of ``step``.
 
-    Raises UnusableSnapshot, StateError (storage full, already committed), OSError."""
-    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation, is_base))
+    The slots of its ``ranks`` must be pinned at that step. Raises UnusableSnapshot, StateError
+    (storage full, already committed), OSError.
+    """
+    folder = (
+        open_folder(storage_url)
+        .child(FOLDER)
+        .child(folder_name(step, attempt, generation, is_base))
+    )
     if folder.size(MANIFEST) is not None:
-        raise StateError(f"{folder.url} is committed already; KeepStep never overwrites a checkpoint")
+        raise StateError(
+            f"{folder.url} is committed already; KeepStep never overwrites a checkpoint"
+        )
     with open_pinned(shm, ranks, step) as slots:
-        shared, own = ([slots[rank][part] for rank in ranks] for part in (SectionKind.SHARED, SectionKind.OWN))
-        tree, tied = shared[0].slot.tree, {path: first for part in shared for path, first in part.slot.tied.items()}
+        shared, own = (
+            [slots[rank][part] for rank in ranks] for part in (SectionKind.SHARED, SectionKind.OWN)
+        )
+        tree, tied = (
+            shared[0].slot.tree,
+            {path: first for part in shared for path, first in part.slot.tied.items()},
+        )
         for rank, part in zip(ranks, shared, strict=True):
             if part.slot.tree != tree:
-                raise StateError(f"step {step}: ranks {ranks[0]} and {rank} differ in state that must be the same on all ranks")
+                raise StateError(
+                    f"step {step}: ranks {ranks[0]} and {rank} differ in state that must be the "
+                    "same on all ranks"
+                )
         listed = {path for part in own for path in part.slot.frozen}
         files = _shared_files(shared, tied, listed, node_index, node_count)
         for rank, part in zip(ranks, own, strict=True):
             slot = part.slot
-            files.append(_plan_file(rank_file(rank), _list_stored_leaves(slot.tree, slot.tied), slot.tied, slot.frozen, slot.tree, [part]))
+            files.append(
+                _plan_file(
+                    rank_file(rank),
+                    _list_stored_leaves(slot.tree, slot.tied),
+                    slot.tied,
+                    slot.frozen,
+                    slot.tree,
+                    [part],
+                )
+            )
         entries = _write_all(folder, FrozenFiles(folder.url), files, node_index, progress)
         nan, trees = sum(file.nan_bytes() for file in files), [part.slot.tree for part in own]
         replica = xxhash.xxh3_64_hexdigest(b"".join(part.slot.sums for part in shared))
     agreed = xxhash.xxh3_64_hexdigest(json.dumps([vars(tree), sorted(tied.items())]).encode())
-    digested = all(any((d.generation, d.step) == (generation, step) for d in read_digests(shm, rank)) for rank in ranks)
+    digested = all(
+        any((d.generation, d.step) == (generation, step) for d in read_digests(shm, rank))
+        for rank in ranks
+    )
     is_separate = any(REPLICA in json.dumps(each.skeleton) for each in trees)  # in any stage
-    facts = (is_finite(trees), allows_elastic(trees), nan, replica, digested, FORMAT if is_separate else USUAL_FORMAT)
+    facts = (
+        is_finite(trees),
+        allows_elastic(trees),
+        nan,
+        replica,
+        digested,
+        FORMAT if is_separate else USUAL_FORMAT,
+    )
     stage_bytes = sum(spec.size for file in files for spec in file.stage_specs)
-    return NodeShare(node_index, node_count, list(ranks), entries, agreed, *facts, stage_bytes=stage_bytes)
+    return NodeShare(
+        node_index, node_count, list(ranks), entries, agreed, *facts, stage_bytes=stage_bytes
+    )
 
 
 def _shared_files(
-    parts: Sequence[PinnedPart], tied: Mapping[str, str], listed: Set[str], node_index: int, node_count: int
+    parts: Sequence[PinnedPart],
+    tied: Mapping[str, str],
+    listed: Set[str],
+    node_index: int,
+    node_count: int,
 ) -> list[_PlannedFile]:
     """The first nodes split the shared arrays by size. Node 0 also writes their description."""
     tree = parts[0].slot.tree
     specs = _list_stored_leaves(tree, tied)
-    owner = partition_by_size({spec.path: spec.size for spec in specs}, min(node_count, MOST_SHARED_FILES))
+    owner = partition_by_size(
+        {spec.path: spec.size for spec in specs}, min(node_count, MOST_SHARED_FILES)
+    )
     mine = [spec for spec in specs if owner[spec.path] == node_index]
-    return [_plan_file(shared_file(node_index), mine, tied, listed, None if node_index else tree, parts)] if mine or not node_index else []
+    return (
+        [
+            _plan_file(
+                shared_file(node_index), mine, tied, listed, None if node_index else tree, parts
+            )
+        ]
+        if mine or not node_index
+        else []
+    )
 
 
 def _list_stored_leaves(tree: SavedTree, tied: Mapping[str, str]) -> list[LeafSpec]:
@@ -142,7 +212,12 @@ def _list_stored_leaves(tree: SavedTree, tied: Mapping[str, str]) -> list[LeafSp
 
 
 def _plan_file(
-    name: str, specs: Sequence[LeafSpec], tied: Mapping[str, str], listed: Set[str], tree: SavedTree | None, parts: Sequence[PinnedPart]
+    name: str,
+    specs: Sequence[LeafSpec],
+    tied: Mapping[str, str],
+    listed: Set[str],
+    tree: SavedTree | None,
+    parts: Sequence[PinnedPart],
 ) -> _PlannedFile:
     """``listed``: the paths that the snapshots list as frozen."""
     holders = {path: part for part in parts for path in part.extents}
@@ -150,7 +225,9 @@ def _plan_file(
     if missing:
         raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
     frozen = {spec.path: spec.size for spec in specs if spec.path in listed}
-    pays = sum(frozen.values()) >= max(MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * sum(spec.size for spec in specs))
+    pays = sum(frozen.values()) >= max(
+        MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * sum(spec.size for spec in specs)
+    )
     return _PlannedFile(name, specs, frozenset(frozen if pays else ()), tied, tree, holders)
 
 
@@ -168,29 +245,56 @@ def commit_checkpoint(
     *,
     wanted: Callable[[], bool] = lambda: True,
 ) -> CheckpointRecord:
-    """Write the manifest, which makes the checkpoint valid. Times are Unix seconds. ``wanted`` is called last, because storage may be slow.
+    """Write the manifest, which makes the checkpoint valid.
 
-    Raises StateError if the shares are incomplete, Fenced if a later generation owns the folder, Abandoned, OSError."""
+    Times are Unix seconds. ``wanted`` is called last, because storage may be slow. Raises
+    StateError if the shares are incomplete, Fenced if a later generation owns the folder,
+    Abandoned, OSError.
+    """
     root = open_folder(storage_url).child(FOLDER)
     folder = root.child(folder_name(step, attempt, generation, is_base))
     nodes, files = merge_shares(shares, world_size)
     if _mixes_replicas(shares):
-        raise UnusableSnapshot("the nodes' replicas differ, and a checkpoint would mix them. The previous checkpoint is intact")
-    places = [folder, root.child(FROZEN)] if any(is_frozen(file.name) for file in files) else [folder]
+        raise UnusableSnapshot(
+            "the nodes' replicas differ, and a checkpoint would mix them. "
+            "The previous checkpoint is intact"
+        )
+    places = (
+        [folder, root.child(FROZEN)] if any(is_frozen(file.name) for file in files) else [folder]
+    )
     sizes = {file.name: file.size for place in places for file in place.files()}
     for file in files:
         found = sizes.get(file.name)
         if found != file.bytes:
             url = places[is_frozen(file.name)].url
-            raise StateError(f"{url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; not committed")
-    facts = (all(share.finite for share in shares), is_ruined(shares), all(share.elastic for share in shares))
+            raise StateError(
+                f"{url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; "
+                "not committed"
+            )
+    facts = (
+        all(share.finite for share in shares),
+        is_ruined(shares),
+        all(share.elastic for share in shares),
+    )
     manifest = CheckpointManifest(
-        job_id, attempt, generation, step, world_size, nodes, started_at, now, files, *facts, max(s.format for s in shares)
+        job_id,
+        attempt,
+        generation,
+        step,
+        world_size,
+        nodes,
+        started_at,
+        now,
+        files,
+        *facts,
+        max(s.format for s in shares),
     )
     data = encode_manifest(manifest)
     check_ownership(storage_url, FolderOwner(job_id, attempt, generation))
     if not wanted():
-        raise WriteAbandonedError(f"generation {generation} ended before the commit, or the write was abandoned")
+        raise WriteAbandonedError(
+            f"generation {generation} ended before the commit, or the write was abandoned"
+        )
     size, _ = folder.write(MANIFEST, [data])
     with suppress(Exception):  # the checkpoint is valid anyway; the next commit tries again
         if root.size(COMMITTED) is None:
@@ -199,8 +303,13 @@ def commit_checkpoint(
 
 
 def _mixes_replicas(shares: Sequence[NodeShare]) -> bool:
-    """Compare an ordinary snapshot by its blocks. Digests are better: they cover each rank, and leave out stages that have ended."""
-    comparable = {share.replica_xxh3 for share in shares if len(share.ranks) == len(shares[0].ranks)}
+    """Compare an ordinary snapshot by its blocks.
+
+    Digests are better: they cover each rank, and leave out stages that have ended.
+    """
+    comparable = {
+        share.replica_xxh3 for share in shares if len(share.ranks) == len(shares[0].ranks)
+    }
     return len(comparable) > 1 and not all(share.has_digests for share in shares)
 
 
@@ -209,7 +318,10 @@ class WriteAbandonedError(StateError):
 
 
 class _ProgressMeter:
-    """Counts the bytes that all threads have written, and reports them. After ``failure`` is set, it stops every thread."""
+    """Counts the bytes that all threads have written, and reports them.
+
+    After ``failure`` is set, it stops every thread.
+    """
 
     def __init__(self, total: int, progress: ProgressCallback) -> None:
         self._total = total
@@ -228,7 +340,10 @@ class _ProgressMeter:
 
     @contextmanager
     def reading(self) -> Iterator[Callable[[int], None]]:
-        """Show a pass that only reads as progress, so that it does not look like a stall. Then take it back."""
+        """Show a pass that only reads as progress, so that it does not look like a stall.
+
+        Then take it back.
+        """
         counts: list[int] = []
 
         def add(count: int) -> None:
@@ -243,12 +358,18 @@ class _ProgressMeter:
 
 
 def _write_all(
-    folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, files: Sequence[_PlannedFile], node_index: int, progress: ProgressCallback
+    folder: LocalFolder | RemoteFolder,
+    frozen: FrozenFiles,
+    files: Sequence[_PlannedFile],
+    node_index: int,
+    progress: ProgressCallback,
 ) -> list[FileEntry]:
     total = sum(spec.size for file in files for spec in file.specs)
     meter = _ProgressMeter(total, progress)
     if total <= PIECE_BYTES:
-        return [entry for file in files for entry in _write(folder, frozen, file, node_index, meter)]
+        return [
+            entry for file in files for entry in _write(folder, frozen, file, node_index, meter)
+        ]
 
     places = threading.Semaphore(MOST_THREADS)
 
@@ -268,13 +389,25 @@ def _write_all(
 
 
 def _write(
-    folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, file: _PlannedFile, node_index: int, meter: _ProgressMeter
+    folder: LocalFolder | RemoteFolder,
+    frozen: FrozenFiles,
+    file: _PlannedFile,
+    node_index: int,
+    meter: _ProgressMeter,
 ) -> list[FileEntry]:
-    """Write a file, and then its frozen file unless storage has a sound one. ``remove_unneeded`` relies on this order."""
+    """Write a file, and then its frozen file unless storage has a sound one.
+
+    ``remove_unneeded`` relies on this order.
+    """
     changing = [spec for spec in file.specs if spec.path not in file.frozen]
-    kept = _FileContent(plan_file([spec for spec in file.specs if spec.path in file.frozen], file.tied, None), file.holders)
+    kept = _FileContent(
+        plan_file([spec for spec in file.specs if spec.path in file.frozen], file.tied, None),
+        file.holders,
+    )
     others = [kept.as_frozen(node_index, meter)] if file.frozen else []
-    main = _FileContent(plan_file(changing, file.tied, file.tree, [other.name for other in others]), file.holders)
+    main = _FileContent(
+        plan_file(changing, file.tied, file.tree, [other.name for other in others]), file.holders
+    )
     entry = main.entry(file.name, *folder.write(file.name, main.chunks(meter.add)), node_index)
     for other in others:
         try:
@@ -309,7 +442,9 @@ class _FileContent:
 
     def entry(self, name: str, size: int, xxh3: str, node_index: int) -> FileEntry:
         """Call it after the last chunk."""
-        return FileEntry(name, size, xxh3, node_index, len(self._index), xxhash.xxh3_64_hexdigest(self._index))
+        return FileEntry(
+            name, size, xxh3, node_index, len(self._index), xxhash.xxh3_64_hexdigest(self._index)
+        )
 
     def as_frozen(self, node_index: int, meter: _ProgressMeter) -> FileEntry:
         """Name the file by its content, without writing it."""
@@ -319,7 +454,12 @@ class _FileContent:
             for chunk in self.chunks(report):
                 digest.update(chunk)
                 size += len(chunk)
-        return self.entry(frozen_file(digest.hexdigest(), xxhash.xxh3_64_hexdigest(self._index)), size, digest.hexdigest(), node_index)
+        return self.entry(
+            frozen_file(digest.hexdigest(), xxhash.xxh3_64_hexdigest(self._index)),
+            size,
+            digest.hexdigest(),
+            node_index,
+        )
 
 
 def nan_bytes(specs: Iterable[LeafSpec], arrays: Mapping[str, memoryview]) -> int:
@@ -338,4 +478,6 @@ def is_ruined(shares: Sequence[NodeShare]) -> bool:
 
     A retry must not continue from such a state. Metrics cannot prove that: one may be NaN or
     infinite on purpose, and a script may raise an error before it reports a NaN loss."""
-    return sum(share.nan_bytes for share in shares) > RUINED_SHARE * sum(share.stage_bytes for share in shares)
+    return sum(share.nan_bytes for share in shares) > RUINED_SHARE * sum(
+        share.stage_bytes for share in shares
+    )

@@ -28,7 +28,10 @@ class KernelWait(StrEnum):
 
 @dataclass(frozen=True)
 class ProcessStack:
-    """The Python stack and activity of a process. ``frames``: main thread, innermost first, each as "function (file.py:12)"."""
+    """The Python stack and activity of a process.
+
+    ``frames``: main thread, innermost first, each as "function (file.py:12)".
+    """
 
     pid: int
     os_state: Identifier | None  # R, S, D, T or Z in /proc
@@ -43,7 +46,10 @@ class ProcessStack:
 
 @dataclass(frozen=True)
 class CollectiveWait:
-    """An operation that a rank has entered and that has not ended. ``number`` counts within ``group``."""
+    """An operation that a rank has entered and that has not ended.
+
+    ``number`` counts within ``group``.
+    """
 
     name: Identifier
     group: Identifier
@@ -57,7 +63,10 @@ class CollectiveWait:
 
 @dataclass(frozen=True)
 class RankStacks:
-    """The stacks of a rank and its child processes. ``text``: the stacks of all threads, or why there are none."""
+    """The stacks of a rank and its child processes.
+
+    ``text``: the stacks of all threads, or why there are none.
+    """
 
     rank: int
     own: ProcessStack
@@ -70,8 +79,11 @@ class RankStacks:
 
 @dataclass(frozen=True)
 class SnapshotCopy:
-    """A copy of a rank's state at ``step`` in a node's memory. ``whole``: includes the arrays that all ranks share. Verified only when
-    used."""
+    """A copy of a rank's state at ``step`` in a node's memory.
+
+    ``whole``: includes the arrays that all ranks share. Verified only when
+    used.
+    """
 
     rank: int
     step: int
@@ -85,7 +97,10 @@ GenerationId = tuple[int, int]
 
 @dataclass(frozen=True)
 class SnapshotLineage:
-    """A node's snapshots belong to the history of ``generation``. Up to the step ``restored``, that is also the history of ``parent``."""
+    """A node's snapshots belong to the history of ``generation``.
+
+    Up to the step ``restored``, that is also the history of ``parent``.
+    """
 
     generation: GenerationId
     parent: GenerationId | None = None
@@ -103,7 +118,10 @@ class SnapshotHolder:
 
 @dataclass(frozen=True)
 class RebuildPlan:
-    """The nodes with the parity of a rank, by stripe. ``others``: (rank, a node with its own part) for the other ranks in that parity."""
+    """The nodes with the parity of a rank, by stripe.
+
+    ``others``: (rank, a node with its own part) for the other ranks in that parity.
+    """
 
     holders: tuple[PeerAddress, ...]
     others: tuple[tuple[int, PeerAddress], ...]
@@ -114,7 +132,9 @@ LocalStateSource = SnapshotHolder | RebuildPlan  # where a rank's own part can c
 
 @dataclass(frozen=True)
 class FetchPlan:
-    """A snapshot that a node needs, and where to get the parts that it lacks or finds damaged, best source first."""
+    """A snapshot that a node needs, and where to get the parts that it lacks or finds damaged, best
+    source first.
+    """
 
     rank: int
     own: tuple[LocalStateSource, ...]
@@ -124,7 +144,10 @@ class FetchPlan:
 
 @dataclass(frozen=True)
 class ShareRepair:
-    """The snapshots that ``writer`` must fetch before it writes the checkpoint share of ``node``. They differ if ``node`` is absent."""
+    """The snapshots that ``writer`` must fetch before it writes the checkpoint share of ``node``.
+
+    They differ if ``node`` is absent.
+    """
 
     node: int
     writer: int
@@ -133,7 +156,10 @@ class ShareRepair:
 
 @dataclass(frozen=True)
 class FetchStatus:
-    """How far a node is with the state for which its ranks wait. ``problem``: why it cannot complete that state."""
+    """How far a node is with the state for which its ranks wait.
+
+    ``problem``: why it cannot complete that state.
+    """
 
     done: bool = False  # it has verified every byte
     from_peers: bool = False
@@ -150,7 +176,10 @@ class ParityMember:
 
 @dataclass(frozen=True)
 class HeldParity:
-    """A node's parity of ``step``. ``covers``: for each file, the rank of which it covers stripe 0, 1, and so on; None: no rank."""
+    """A node's parity of ``step``.
+
+    ``covers``: for each file, the rank of which it covers stripe 0, 1, and so on; None: no rank.
+    """
 
     step: int
     world_size: int  # when the snapshots were taken
@@ -167,7 +196,10 @@ class BrokenLink:
 
 @dataclass(frozen=True)
 class MergedVerdict:
-    """What several ranks say about a resume. ``rank`` gave the worst verdict; ``answered`` and ``compared`` count ranks."""
+    """What several ranks say about a resume.
+
+    ``rank`` gave the worst verdict; ``answered`` and ``compared`` count ranks.
+    """
 
     worst: StepVerdict
     rank: int
@@ -177,7 +209,10 @@ class MergedVerdict:
 
 @dataclass(frozen=True)
 class StorageStatus:
-    """What a node's probes of the job's folder have found. ``is_probing``: a rank has failed or is silent, and the result is not in yet."""
+    """What a node's probes of the job's folder have found.
+
+    ``is_probing``: a rank has failed or is silent, and the result is not in yet.
+    """
 
     read_problem: str | None = None
     write_problem: str | None = None
@@ -186,7 +221,9 @@ class StorageStatus:
 
 @dataclass(frozen=True)
 class LossRise:
-    """A loss has risen from ``old`` to ``new`` after ``good_step``, and was still high at ``bad_step``."""
+    """A loss has risen from ``old`` to ``new`` after ``good_step``, and was still high at
+    ``bad_step``.
+    """
 
     generation: int
     metric: str
@@ -207,7 +244,10 @@ class AgentEnd:
 
 @dataclass(frozen=True)
 class CopyStatus:
-    """One end of the copy of a job on one node. ``problem``: why the training node has given up, or why the holder gives way."""
+    """One end of the copy of a job on one node.
+
+    ``problem``: why the training node has given up, or why the holder gives way.
+    """
 
     step: int = 0  # from the holder: its newest whole one
     bytes: int = 0  # from the training node: of one step of all ranks
@@ -289,7 +329,9 @@ class AgentStatus:
 
 @dataclass(frozen=True)
 class OutputsResult:
-    """``problem``: why the outputs of ``generation`` are not stored; ``kind``: who is to blame for it."""
+    """``problem``: why the outputs of ``generation`` are not stored; ``kind``: who is to blame for
+    it.
+    """
 
     generation: int
     problem: str | None = None
@@ -298,7 +340,10 @@ class OutputsResult:
 
 @dataclass(frozen=True)
 class RestoreOrder:
-    """The state that all ranks of a generation restore. ``pending``: they must wait until all nodes have fetched and verified it."""
+    """The state that all ranks of a generation restore.
+
+    ``pending``: they must wait until all nodes have fetched and verified it.
+    """
 
     source: Source
     step: int
@@ -318,7 +363,10 @@ class RestoreOrder:
 
 @dataclass(frozen=True)
 class LaunchOrder:
-    """What an agent needs to launch its ranks. ``await_step``: the first step that no earlier generation finished."""
+    """What an agent needs to launch its ranks.
+
+    ``await_step``: the first step that no earlier generation finished.
+    """
 
     generation: int
     restore: RestoreOrder
@@ -342,7 +390,10 @@ class LaunchOrder:
 
 
 class RestoreRejection(StrEnum):
-    """Why a checkpoint is not restored, most certain reason first. Only DAMAGED ones have wrong bytes."""
+    """Why a checkpoint is not restored, most certain reason first.
+
+    Only DAMAGED ones have wrong bytes.
+    """
 
     DAMAGED = "damaged"  # an older one is used
     UNSUITED = "unsuited"  # intact, but from another number of ranks or a newer KeepStep
@@ -381,8 +432,9 @@ class CatalogEntry:
 
 @dataclass(frozen=True)
 class RestoreTestResult:
-    """``problem``: why a restart from this checkpoint would fail; ``damaged``: because of wrong bytes;
-    ``compared``: the result was compared with the snapshot."""
+    """``problem``: why a restart from this checkpoint would fail; ``damaged``: because of wrong
+    bytes; ``compared``: the result was compared with the snapshot.
+    """
 
     seconds: float
     problem: str | None = None

@@ -31,7 +31,10 @@ class ExecOrder:
 
 @dataclass(frozen=True)
 class ExecInput:
-    """``offset``: bytes of input before ``data``. ``close``: the input ends after it. ``terminal``: a new window size."""
+    """``offset``: bytes of input before ``data``.
+
+    ``close``: the input ends after it. ``terminal``: a new window size.
+    """
 
     offset: int = 0
     data: bytes = b""

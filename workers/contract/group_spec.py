@@ -1,4 +1,7 @@
-"""The message that describes an attempt to its coordinator and agents. The rules of ``messages`` apply."""
+"""The message that describes an attempt to its coordinator and agents.
+
+The rules of ``messages`` apply.
+"""
 
 from __future__ import annotations
 
@@ -76,9 +79,16 @@ class Timeouts:
 
 
 def grace_period(grace_s: float | Literal["auto"], ranks: Iterable[RankReport]) -> float:
-    """Return the seconds between SIGTERM and SIGKILL. Ranks finish their step and two more before they save; "auto" allows a fourth."""
+    """Return the seconds between SIGTERM and SIGKILL.
+
+    Ranks finish their step and two more before they save; "auto" allows a fourth.
+    """
     step_s = max((rank.step_seconds or 0.0 for rank in ranks), default=0.0)
-    return min(MAX_GRACE_S, max(30.0, float(math.ceil(4 * step_s + 20)))) if grace_s == "auto" else grace_s
+    return (
+        min(MAX_GRACE_S, max(30.0, float(math.ceil(4 * step_s + 20))))
+        if grace_s == "auto"
+        else grace_s
+    )
 
 
 @dataclass(frozen=True)
@@ -100,7 +110,9 @@ class RuntimeSpec:
     @property
     def reads_code(self) -> bool:
         """Whether the environment may depend on the job's code."""
-        return bool(self.requirements or self.project or self.setup) or any("/" in one or one[0] in ".-" for one in self.packages)
+        return bool(self.requirements or self.project or self.setup) or any(
+            "/" in one or one[0] in ".-" for one in self.packages
+        )
 
 
 @dataclass(frozen=True)
@@ -118,7 +130,10 @@ class Success:
 
 @dataclass(frozen=True)
 class UnixUser:
-    """Who a job runs as. ``gets_folder``: its folder is in KeepStep's own storage, where root must create it."""
+    """Who a job runs as.
+
+    ``gets_folder``: its folder is in KeepStep's own storage, where root must create it.
+    """
 
     name: str
     gets_folder: bool
@@ -212,7 +227,10 @@ class GroupSpec:
 
     @cached_property
     def active_nodes_hash(self) -> int:
-        """Names the lineup in a message of constant size. Python hashes numbers alike in every process."""
+        """Names the lineup in a message of constant size.
+
+        Python hashes numbers alike in every process.
+        """
         return hash(self.active_indexes)
 
     @cached_property
@@ -226,7 +244,9 @@ class GroupSpec:
 
     def ranks_on(self, index: int) -> tuple[int, ...]:
         """Return the training ranks of a node."""
-        return tuple(rank for rank in self.processes_on(index) if not is_serving_role(self.role_of(rank)))
+        return tuple(
+            rank for rank in self.processes_on(index) if not is_serving_role(self.role_of(rank))
+        )
 
     def role_of(self, rank: int) -> str | None:
         return self.roles[rank] if self.roles else None
@@ -241,11 +261,16 @@ class GroupSpec:
     @cached_property
     def _ring(self) -> tuple[list[int], dict[int, int]]:
         """The indexes of the nodes in the order of the ring, and where each one is in it."""
-        ring = [self.active_indexes[position] for position in order_ring([place.name for place in self.nodes])]
+        ring = [
+            self.active_indexes[position]
+            for position in order_ring([place.name for place in self.nodes])
+        ]
         return ring, {index: at for at, index in enumerate(ring)}
 
     def neighbor(self, index: int, side: int) -> int:
-        """Return the index of the next (``side`` = 1) or previous (-1) node in a ring that alternates between machines."""
+        """Return the index of the next (``side`` = 1) or previous (-1) node in a ring that
+        alternates between machines.
+        """
         ring, places = self._ring
         return ring[(places[index] + side) % len(ring)]
 
@@ -259,5 +284,6 @@ def check_schema(message: GroupSpec) -> None:
     """Raise ValueError for messages of a newer KeepStep."""
     if message.schema > SCHEMA:
         raise ValueError(
-            f"the message has schema {message.schema}, but this version only reads up to {SCHEMA}. Upgrade KeepStep on this node"
+            f"the message has schema {message.schema}, but this version only reads up to "
+            f"{SCHEMA}. Upgrade KeepStep on this node"
         )

@@ -1,7 +1,8 @@
 """What a node's monitor reports to the server.
 
-A monitor keeps nothing on its node, whose disk may be the broken part. The server stores ``HealthReport.memory`` under the node's name and
-hands it to the next monitor. That is how conditions survive a restart of the monitor, the node or the server.
+A monitor keeps nothing on its node, whose disk may be the broken part. The server stores
+``HealthReport.memory`` under the node's name and hands it to the next monitor. That is how
+conditions survive a restart of the monitor, the node or the server.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ class ConditionStatus(StrEnum):
 
 @dataclass(frozen=True)
 class Condition:
-    """One fact about a node's health, identified by ``type`` and ``subject``. New samples do not change its texts."""
+    """One fact about a node's health, identified by ``type`` and ``subject``.
+
+    New samples do not change its texts.
+    """
 
     type: str  # the rule's name, such as XidFatal
     subject: str  # the part of the node, such as "GPU 3" or "/tmp"; empty: the whole node
@@ -68,7 +72,10 @@ class GpuUsage:
 
 @dataclass(frozen=True)
 class WarmPolicy:
-    """``frameworks``: those that may have warm launchers. ``ahead``: idle nodes import them before a job asks."""
+    """``frameworks``: those that may have warm launchers.
+
+    ``ahead``: idle nodes import them before a job asks.
+    """
 
     frameworks: tuple[str, ...] = ()
     ahead: bool = False
@@ -79,7 +86,11 @@ NO_WARMING = WarmPolicy()
 
 @dataclass(frozen=True)
 class WarmUsage:
-    """A warm launcher. ``ready``: it has finished its imports. ``memory_mb``: resident MiB, much of it shared with running jobs."""
+    """A warm launcher.
+
+    ``ready``: it has finished its imports. ``memory_mb``: resident MiB, much of it shared with
+    running jobs.
+    """
 
     framework: str
     ready: bool
@@ -108,7 +119,10 @@ class SpotNotice:
 
 @dataclass(frozen=True)
 class HealthReport:
-    """All conditions that hold on a node. A new monitor starts with those in ``memory``, so a missing condition has really ended."""
+    """All conditions that hold on a node.
+
+    A new monitor starts with those in ``memory``, so a missing condition has really ended.
+    """
 
     conditions: tuple[Condition, ...]
     memory: str  # opaque text of a few kB at most; store it whenever it changes, which is rare

@@ -1,4 +1,7 @@
-"""PURE: how the nodes of a job are spread over machines. Nodes of one name share a machine; one without a name shares none."""
+"""PURE: how the nodes of a job are spread over machines.
+
+Nodes of one name share a machine; one without a name shares none.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,17 @@ def group_by_machine(names: Sequence[str]) -> list[list[int]]:
 
 
 def is_concentrated(names: Sequence[str]) -> bool:
-    """Return whether one machine has more than half of several nodes. Some of them then have no partner on another machine."""
+    """Return whether one machine has more than half of several nodes.
+
+    Some of them then have no partner on another machine.
+    """
     return len(names) > 1 and 2 * len(group_by_machine(names)[0]) > len(names)
 
 
 def order_ring(names: Sequence[str]) -> list[int]:
-    """Return the positions in a cyclic order in which neighbors share no machine, unless the nodes are concentrated."""
+    """Return the positions in a cyclic order in which neighbors share no machine, unless the nodes
+    are concentrated.
+    """
     machines = group_by_machine(names)
     ring = [position for machine in machines for position in machine]
     if 1 < len(machines) < len(names):

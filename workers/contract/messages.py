@@ -1,6 +1,8 @@
-"""Messages between server, coordinator and agents: frozen dataclasses of JSON values, so that Ray, files and SQL can hold them.
+"""Messages between server, coordinator and agents: frozen dataclasses of JSON values, so that Ray,
+files and SQL can hold them.
 
-Increase ``SCHEMA`` when a field changes its meaning, or when a reader must not ignore a new one. Readers refuse newer schemas.
+Increase ``SCHEMA`` when a field changes its meaning, or when a reader must not ignore a new one.
+Readers refuse newer schemas.
 """
 
 from __future__ import annotations
@@ -96,7 +98,11 @@ class RankState(StrEnum):
 
 @dataclass(frozen=True)
 class NodePlace:
-    """A node of an attempt. ``index``: counts the nodes in the order in which the attempt got them, from 0; ``node_id``: Ray's id."""
+    """A node of an attempt.
+
+    ``index``: counts the nodes in the order in which the attempt got them, from 0; ``node_id``:
+    Ray's id.
+    """
 
     index: int
     node_id: str
@@ -111,9 +117,12 @@ class NodePlace:
 
 @dataclass(frozen=True)
 class Vacate:
-    """Why a group gives up healthy nodes. ``whole``: it saves and ends, unless it cannot save. Else it leaves the draining nodes.
+    """Why a group gives up healthy nodes.
 
-    ``urgent``: the nodes go away in any case, so it tries to save even if that will probably fail."""
+    ``whole``: it saves and ends, unless it cannot save. Else it leaves the draining nodes.
+
+    ``urgent``: the nodes go away in any case, so it tries to save even if that will probably fail.
+    """
 
     why: str
     whole: bool
@@ -124,9 +133,11 @@ class Vacate:
 class Grant:
     """From the server: new ``nodes`` for a group, and by index the nodes that it should give up.
 
-    ``copy_holder``: where a job that trains on one node keeps a copy of its newest snapshot. Every grant repeats it, and None or another
-    place withdraws it. Each appointment takes a new index from the attempt's counter, also on the node of a spare. The holder has no
-    reservation. The coordinator creates and ends its agent, which is named like the others."""
+    ``copy_holder``: where a job that trains on one node keeps a copy of its newest snapshot. Every
+    grant repeats it, and None or another place withdraws it. Each appointment takes a new index
+    from the attempt's counter, also on the node of a spare. The holder has no reservation. The
+    coordinator creates and ends its agent, which is named like the others.
+    """
 
     nodes: tuple[NodePlace, ...] = ()
     draining: frozenset[int] = frozenset()
@@ -141,10 +152,12 @@ class Grant:
 class NodeReport:
     """For the server: which nodes a group holds, and how many more it wants.
 
-    A copy holder is in none of the sets of indexes, but ``next_index`` counts it. Older coordinators never set ``copy_bytes``, so they
-    get no holder. If a holder gives way or fails, the coordinator ends it and lists its node in ``failed_holders`` for a while. It never
-    uses an index twice: it sets ``copy_bytes`` to 0 until a holder that it has ended for another reason is withdrawn.
-    Only ``SafeSteps.on_peers`` says whether the holder has a step."""
+    A copy holder is in none of the sets of indexes, but ``next_index`` counts it. Older
+    coordinators never set ``copy_bytes``, so they get no holder. If a holder gives way or fails,
+    the coordinator ends it and lists its node in ``failed_holders`` for a while. It never uses an
+    index twice: it sets ``copy_bytes`` to 0 until a holder that it has ended for another reason is
+    withdrawn. Only ``SafeSteps.on_peers`` says whether the holder has a step.
+    """
 
     held: frozenset[int]  # indexes; the group has released all others below ``next_index``
     next_index: int  # it has not heard of nodes from this index on
@@ -176,9 +189,13 @@ class NodeReport:
 
 @dataclass(frozen=True)
 class Origin:
-    """Another job's checkpoint from which a job starts. ``url``: its folder, which is never written to.
+    """Another job's checkpoint from which a job starts.
 
-    ``job_id`` is empty if ``start_from.path`` has named it. Then ``url`` may also be a tar, or a path in a bundle."""
+    ``url``: its folder, which is never written to.
+
+    ``job_id`` is empty if ``start_from.path`` has named it. Then ``url`` may also be a tar, or a
+    path in a bundle.
+    """
 
     job_id: str
     url: str
@@ -193,7 +210,10 @@ class Origin:
 
 @dataclass(frozen=True)
 class Failure:
-    """A failure that counts towards a budget. ``signature``: equal for equal causes at the same place; ``step``: best step at that time."""
+    """A failure that counts towards a budget.
+
+    ``signature``: equal for equal causes at the same place; ``step``: best step at that time.
+    """
 
     at: float  # Unix time, seconds
     kind: FailureClass
@@ -210,7 +230,10 @@ class Failure:
 
 @dataclass(frozen=True)
 class SafeSteps:
-    """What a node knows about the steps that a restart would find. 0: there is none. None: that does not depend on this node."""
+    """What a node knows about the steps that a restart would find. 0: there is none.
+
+    None: that does not depend on this node.
+    """
 
     finished: int  # by one of its ranks, at the same moment
     in_memory: int | None  # after the loss of a rank
@@ -306,7 +329,16 @@ class RankReport:
         """Return the report without counted steps."""
         if not self.counted:
             return self
-        return replace(self, counted=False, loaded_step=None, step=None, step_at=None, first_step_at=None, new_step_at=None, times=None)
+        return replace(
+            self,
+            counted=False,
+            loaded_step=None,
+            step=None,
+            step_at=None,
+            first_step_at=None,
+            new_step_at=None,
+            times=None,
+        )
 
 
 @dataclass(frozen=True)
@@ -320,7 +352,10 @@ class SaveProgress:
 
 @dataclass(frozen=True)
 class Incident:
-    """One failure and its recovery. Times are Unix seconds; ``recovered_at`` is None while it lasts."""
+    """One failure and its recovery.
+
+    Times are Unix seconds; ``recovered_at`` is None while it lasts.
+    """
 
     job_id: str
     attempt: int
@@ -387,7 +422,10 @@ class LastStep:
 
 @dataclass(frozen=True)
 class FirstRestore:
-    """Where an attempt took over from the earlier ones, and how far these had come. Other fields are those of a ``RestoreOrder``."""
+    """Where an attempt took over from the earlier ones, and how far these had come.
+
+    Other fields are those of a ``RestoreOrder``.
+    """
 
     step: int
     source: Source
@@ -397,7 +435,10 @@ class FirstRestore:
 
 @dataclass(frozen=True)
 class ResumeResult:
-    """What the verification of one resume has found on all ranks. The fields mean the same as in an ``Incident``."""
+    """What the verification of one resume has found on all ranks.
+
+    The fields mean the same as in an ``Incident``.
+    """
 
     generation: int  # that resumed
     verification: Verification | None
@@ -405,13 +446,19 @@ class ResumeResult:
     verification_steps: int = 0
 
 
-STATE_LOST = "the coordinator was lost together with all nodes that kept its state, so the job starts another attempt"
+STATE_LOST = (
+    "the coordinator was lost together with all nodes that kept its state, "
+    "so the job starts another attempt"
+)
 TERM_NUMBERS = 1_000_000_000  # report and event numbers per coordinator term
 
 
 @dataclass(frozen=True)
 class GroupEvent:
-    """An event for users. ``seq`` starts at term * TERM_NUMBERS for each coordinator and grows by one."""
+    """An event for users.
+
+    ``seq`` starts at term * TERM_NUMBERS for each coordinator and grows by one.
+    """
 
     seq: Serial
     at: float
@@ -443,7 +490,10 @@ class CheckpointRecord:
 
 @dataclass(frozen=True)
 class RunEnded:
-    """A final outcome: no further attempt follows. ``at``: when the last rank ended, Unix seconds."""
+    """A final outcome: no further attempt follows.
+
+    ``at``: when the last rank ended, Unix seconds.
+    """
 
     job_id: str
     attempt: int
@@ -514,6 +564,11 @@ class GroupReport:
     schema: int = SCHEMA
 
     def without_history(self) -> GroupReport:
-        """An outdated state must not overwrite what the server knows. The next attempt might repeat an old rollback, for example."""
-        without_steps = replace(self, step=None, best_step=None, resumed_step=None, checkpoint_step=None)
+        """An outdated state must not overwrite what the server knows.
+
+        The next attempt might repeat an old rollback, for example.
+        """
+        without_steps = replace(
+            self, step=None, best_step=None, resumed_step=None, checkpoint_step=None
+        )
         return replace(without_steps, checkpoints=(), checks=(), incidents=(), protection=None)

@@ -8,7 +8,10 @@ PREPARATION_LOGS = "preparation"  # in a job's folder; the names of its files so
 
 
 def group_key(job_id: str, attempt: int) -> str:
-    """Return the name of a group. Its Ray actors, shared memory and processes are named after it."""
+    """Return the name of a group.
+
+    Its Ray actors, shared memory and processes are named after it.
+    """
     return f"{job_id}.{attempt}"
 
 

@@ -28,7 +28,10 @@ ResponseT = TypeVar("ResponseT")
 
 
 class AgentOrder(Generic[ResponseT]):
-    """An order, and the type of its answer. ``long``: it takes as long as its data needs, so it has no time limit."""
+    """An order, and the type of its answer.
+
+    ``long``: it takes as long as its data needs, so it has no time limit.
+    """
 
     long: ClassVar[bool] = False
 
@@ -40,8 +43,11 @@ class KeepState(AgentOrder[None]):
 
 @dataclass(frozen=True)
 class AdoptActiveNodes(AgentOrder[AgentStatus]):
-    """Take the node's place in a new lineup, unless ranks run. ``newcomers``: its nodes that were not in the group's first lineup.
-    ``stamp``: of the state that has this lineup."""
+    """Take the node's place in a new lineup, unless ranks run.
+
+    ``newcomers``: its nodes that were not in the group's first lineup.
+    ``stamp``: of the state that has this lineup.
+    """
 
     stamp: tuple[int, int]
     lineup: tuple[int, ...]
@@ -51,7 +57,10 @@ class AdoptActiveNodes(AgentOrder[AgentStatus]):
 
 @dataclass(frozen=True)
 class OpenRendezvous(AgentOrder[tuple[str, int, bool, str]]):
-    """Answer with the LaunchOrder's four fields about the store. Goes to the node of rank 0. ``hosts``: as in LaunchOrder."""
+    """Answer with the LaunchOrder's four fields about the store.
+
+    Goes to the node of rank 0. ``hosts``: as in LaunchOrder.
+    """
 
     generation: int
     hosts: tuple[str, ...]
@@ -59,8 +68,11 @@ class OpenRendezvous(AgentOrder[tuple[str, int, bool, str]]):
 
 @dataclass(frozen=True)
 class PrepareFiles(AgentOrder[tuple[str, ...] | None]):
-    """Get the script's own files ready for ``generation``. Goes to the node of rank 0, so that all ranks get the same checkpoint.
-    Answer with the arguments of ``restart.resume``; None: ask again."""
+    """Get the script's own files ready for ``generation``.
+
+    Goes to the node of rank 0, so that all ranks get the same checkpoint.
+    Answer with the arguments of ``restart.resume``; None: ask again.
+    """
 
     generation: int
     has_state: bool  # the ranks restore a state from KeepStep
@@ -90,7 +102,10 @@ class LaunchRanks(AgentOrder[AgentStatus]):
 
 @dataclass(frozen=True)
 class FetchParts(AgentOrder[AgentStatus]):
-    """Verify and complete the snapshots for which the node's ranks wait. The result appears in ``fetch`` of the status."""
+    """Verify and complete the snapshots for which the node's ranks wait.
+
+    The result appears in ``fetch`` of the status.
+    """
 
     generation: int
     fetches: tuple[FetchPlan, ...]
@@ -98,7 +113,9 @@ class FetchParts(AgentOrder[AgentStatus]):
 
 @dataclass(frozen=True)
 class WriteShare(AgentOrder[list[NodeShare]]):
-    """Write the node's share of a checkpoint from its pinned snapshots, and the shares that ``repairs`` give it."""
+    """Write the node's share of a checkpoint from its pinned snapshots, and the shares that
+    ``repairs`` give it.
+    """
 
     long = True
     step: int
@@ -116,7 +133,9 @@ class AbandonShare(AgentOrder[None]):
 
 @dataclass(frozen=True)
 class ReadArrayDigests(AgentOrder[dict[int, ArrayDigests]]):
-    """Return the digests of each shared array at ``step``, for those of ``ranks`` that the node has."""
+    """Return the digests of each shared array at ``step``, for those of ``ranks`` that the node
+    has.
+    """
 
     step: int
     ranks: tuple[int, ...]
@@ -124,7 +143,10 @@ class ReadArrayDigests(AgentOrder[dict[int, ArrayDigests]]):
 
 @dataclass(frozen=True)
 class TryShare(AgentOrder[RestoreTestResult | None]):
-    """Test whether the node's ranks could restore a checkpoint. Answer None if the test was cut short."""
+    """Test whether the node's ranks could restore a checkpoint.
+
+    Answer None if the test was cut short.
+    """
 
     long = True
     url: str
@@ -150,7 +172,10 @@ class ShareFiles(AgentOrder[OutputsResult]):
 
 @dataclass(frozen=True)
 class InjectFault(AgentOrder[tuple[str, AgentStatus]]):
-    """Inject a fault, and answer with what was done. Raises ValueError if the rank is not running."""
+    """Inject a fault, and answer with what was done.
+
+    Raises ValueError if the rank is not running.
+    """
 
     fault: str
     rank: int
@@ -175,6 +200,9 @@ class OpenExec(AgentOrder[str]):
 
 @dataclass(frozen=True)
 class CloseAgent(AgentOrder[list[int]]):
-    """End everything on the node, and remove its shared memory and temporary files. Answer with the pids that did not end."""
+    """End everything on the node, and remove its shared memory and temporary files.
+
+    Answer with the pids that did not end.
+    """
 
     keep_snapshots: bool = False

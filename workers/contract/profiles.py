@@ -1,4 +1,7 @@
-"""A profile in the job's folder: ``profiles/<id>.json`` describes it, and the trace is next to it. The rank's agent writes both."""
+"""A profile in the job's folder: ``profiles/<id>.json`` describes it, and the trace is next to it.
+
+The rank's agent writes both.
+"""
 
 from __future__ import annotations
 

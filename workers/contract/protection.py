@@ -1,4 +1,7 @@
-"""What a job has shown about its protection. It passes from each attempt to the server, and from there to the next attempt."""
+"""What a job has shown about its protection.
+
+It passes from each attempt to the server, and from there to the next attempt.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +39,19 @@ class StartHistory:
     @property
     def counts_from_zero(self) -> bool:
         """Whether the updates since this start are all of the job's steps."""
-        return self.kind in (StartKind.FIRST, StartKind.STARTED_OVER) and self.first_update is not None and not self.first_step
+        return (
+            self.kind in (StartKind.FIRST, StartKind.STARTED_OVER)
+            and self.first_update is not None
+            and not self.first_step
+        )
 
 
 @dataclass(frozen=True)
 class CountedUpdates:
-    """The updates of a rank's optimizer. The fields mean the same as in a ``RankReport`` that is ``counted``."""
+    """The updates of a rank's optimizer.
+
+    The fields mean the same as in a ``RankReport`` that is ``counted``.
+    """
 
     step: int
     loaded_step: int | None
@@ -51,7 +61,10 @@ class CountedUpdates:
 
 @dataclass(frozen=True)
 class LaterStage:
-    """A training without snapshots that follows one with them. It counts its own steps, because those of the job stand for saved state."""
+    """A training without snapshots that follows one with them.
+
+    It counts its own steps, because those of the job stand for saved state.
+    """
 
     after_step: int  # the job's
     first_generation: int
@@ -63,7 +76,10 @@ class LaterStage:
 
 @dataclass(frozen=True)
 class Rollback:
-    """Abandons the states after ``good_step`` that ``generation`` or an earlier one has made. See ``workers.policy.integrity.rollback``."""
+    """Abandons the states after ``good_step`` that ``generation`` or an earlier one has made.
+
+    See ``workers.policy.integrity.rollback``.
+    """
 
     cause: Annotated[str, ValueLimits(100)]
     attempt: int

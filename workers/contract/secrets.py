@@ -1,6 +1,7 @@
 """Carries a job's secrets to its ranks without exposing them by accident.
 
-Printing, logging and pickling never show the values. This is not encryption: whoever can read the memory of Ray's processes can read them.
+Printing, logging and pickling never show the values. This is not encryption: whoever can read the
+memory of Ray's processes can read them.
 """
 
 from __future__ import annotations

@@ -34,18 +34,23 @@ class Bucket(StrEnum):
 
 # The others have a cost but no seconds: they hold a part of the job's hardware while the rest does
 # something else.
-TIMED_BUCKETS: tuple[Bucket, ...] = tuple(bucket for bucket in Bucket if bucket not in (Bucket.SPARE, Bucket.IDLE_GPUS))
+TIMED_BUCKETS: tuple[Bucket, ...] = tuple(
+    bucket for bucket in Bucket if bucket not in (Bucket.SPARE, Bucket.IDLE_GPUS)
+)
 
 
 @dataclass(frozen=True)
 class Timesheet:
     """Seconds by bucket since the attempt's first coordinator started.
 
-    ``pending_s`` follow the ``settled`` seconds and end at the time of the report. Their bucket is a guess: the silence since the last step
-    may still turn out to be an evaluation or a hang. Once the group has ended, nothing is pending and nothing grows.
-    ``age_s``: from the same start to the time of the report, also after the end. ``steps``: new steps, without repeated ones.
+    ``pending_s`` follow the ``settled`` seconds and end at the time of the report. Their bucket is
+    a guess: the silence since the last step may still turn out to be an evaluation or a hang. Once
+    the group has ended, nothing is pending and nothing grows.
+    ``age_s``: from the same start to the time of the report, also after the end. ``steps``: new
+    steps, without repeated ones.
 
-    A coordinator that takes over recomputes the time since its state was saved. So settled values can briefly fall, or shift a little.
+    A coordinator that takes over recomputes the time since its state was saved. So settled values
+    can briefly fall, or shift a little.
     """
 
     settled: dict[Bucket, Seconds] = field(default_factory=dict)

@@ -3,7 +3,8 @@
 It observes the agents, lets its ``CoordinatorCore`` decide, saves the state, then acts.
 
 - Agents save the new state before, or together with, the orders that follow from it.
-- Orders carry the coordinator's term or the server's fencing token. Replaced coordinators and servers are refused.
+- Orders carry the coordinator's term or the server's fencing token. Replaced coordinators and
+  servers are refused.
 - It recovers a group without server and database.
 """
 
@@ -84,7 +85,10 @@ SAVE_S = 5.0  # for a keeper to accept the state; then the order that waits for 
 
 class Coordinator:
     def __init__(self, *pieces: bytes) -> None:
-        """``pieces``: (spec, secrets, fencing token of the server), split by ``arguments.cut``. Secrets are never saved."""
+        """``pieces``: (spec, secrets, fencing token of the server), split by ``arguments.cut``.
+
+        Secrets are never saved.
+        """
         # Or the kernel might kill the coordinator when a rank runs out of memory.
         copy_parent_settings()
         arguments: tuple[GroupSpec, Secrets, int] = join_arguments(pieces)
@@ -98,7 +102,9 @@ class Coordinator:
         self.shell = CoordinatorCore(spec, fence, self.clock.now())
         self._attention = StallDetector(STALL_CHECK_S)
         self._pace = DecisionPacer()
-        self.agents = AgentPool(spec, secrets, self.clock, self._pace.wake, lambda note: self._notes.append(note))
+        self.agents = AgentPool(
+            spec, secrets, self.clock, self._pace.wake, lambda note: self._notes.append(note)
+        )
         self.listing = CatalogReader(spec, lambda: self.group)
         self._outputs: OutputsResult | None = None
         self._hosts: tuple[str, ...] = ()
@@ -106,11 +112,21 @@ class Coordinator:
         self._trusting: set[str] = set()
         self._notes: list[AgentEvent] = []
         self._lapse_s = 0.0  # stalls that no decision has accounted for yet
-        self.checkpoints = CheckpointTasks(spec, self.agents.call, self.agents.each, self._save_progress, self.clock.now, self._pace.wake)
+        self.checkpoints = CheckpointTasks(
+            spec,
+            self.agents.call,
+            self.agents.each,
+            self._save_progress,
+            self.clock.now,
+            self._pace.wake,
+        )
         self._running: dict[CoordinatorAction, asyncio.Task[None]] = {}
         self._shutdowns = ShutdownWatch(self.clock)
         self._notifier = ChangeNotifier()
-        self._tasks = [asyncio.create_task(self._lead()), asyncio.create_task(self._stay_attentive())]
+        self._tasks = [
+            asyncio.create_task(self._lead()),
+            asyncio.create_task(self._stay_attentive()),
+        ]
 
     @property
     def group(self) -> Group:
@@ -135,7 +151,10 @@ class Coordinator:
             except Exception:  # a bug must not leave the ranks without a coordinator
                 _log.exception("the decision failed; trying again in 1 s")
                 look_again_at = self.clock.now() + 1.0
-            await self._pace.next_turn(time.thread_time() - begun, None if look_again_at is None else look_again_at - self.clock.now())
+            await self._pace.next_turn(
+                time.thread_time() - begun,
+                None if look_again_at is None else look_again_at - self.clock.now(),
+            )
 
     async def _watch_shutdowns(self) -> None:
         while not self.agents.closed:
@@ -144,7 +163,9 @@ class Coordinator:
             if not self._shutdowns.found:
                 continue
             self._pace.wake()
-            if self.group.stage is CoordinatorState.ENDED and await self._shutdowns.confirm_end(self.group, await self.report()):
+            if self.group.stage is CoordinatorState.ENDED and await self._shutdowns.confirm_end(
+                self.group, await self.report()
+            ):
                 return
 
     async def _stay_attentive(self) -> None:
@@ -164,20 +185,32 @@ class Coordinator:
         self._excuse()
         before = self.group
         version = self.shell.version
-        seen = replace(self._observation(), results=self.checkpoints.results(), notes=tuple(self._notes), lapse_s=self._lapse_s)
+        seen = replace(
+            self._observation(),
+            results=self.checkpoints.results(),
+            notes=tuple(self._notes),
+            lapse_s=self._lapse_s,
+        )
         self._notes = []
         self._lapse_s = 0.0
         decision, unsaved = self.shell.decide(seen, self.clock.now())
         self.agents.track(self.group)
-        self.checkpoints.committer.spec, self.checkpoints.committer.leading = self.group.spec, committing_generation(self.group)
+        self.checkpoints.committer.spec, self.checkpoints.committer.leading = (
+            self.group.spec,
+            committing_generation(self.group),
+        )
         self.listing.keep_up()
         if unsaved and not any(
-            isinstance(a, StopRanks | LaunchGeneration) and a not in self._running for a in decision.actions
+            isinstance(a, StopRanks | LaunchGeneration) and a not in self._running
+            for a in decision.actions
         ):  # these save it
             self.agents.save(self.shell.saved(self.clock.now()), self.shell.keepers)
         if self.shell.version != version:
             self._notifier.look(self.group)
-        if self.group.stage is CoordinatorState.ENDED and before.stage is not CoordinatorState.ENDED:
+        if (
+            self.group.stage is CoordinatorState.ENDED
+            and before.stage is not CoordinatorState.ENDED
+        ):
             self._tasks.append(asyncio.create_task(self.listing.leave_outcome()))
         for action in decision.actions:
             if isinstance(action, CheckpointTask):
@@ -188,7 +221,10 @@ class Coordinator:
         return decision.look_again_at
 
     def _observation(self) -> GroupObservation:
-        members = tuple(self.agents.seen.get(place.index) or AgentObservation(place.index, None) for place in self.group.members)
+        members = tuple(
+            self.agents.seen.get(place.index) or AgentObservation(place.index, None)
+            for place in self.group.members
+        )
         size = len(self.group.spec.nodes)
         return GroupObservation(
             members[:size],
@@ -214,12 +250,16 @@ class Coordinator:
     # agents
 
     async def _take_over(self) -> None:
-        """Find or create the agents, restore the newest saved state, and lead with a higher term."""
+        """Find or create the agents, restore the newest saved state, and lead with a
+        higher term.
+        """
         found = await self.agents.find(lambda: self.shell.end_request is not None)
         self.clock.reach(self.shell.take_over(found.values(), self.clock.now()))
         if self._isolation.problem and self.group.result.outcome is None:
             outcome = Outcome.LOST if self._isolation.is_transient else Outcome.FAILED
-            self.shell.group = self.group.close(self.clock.now(), outcome, Reason.CANNOT_START, self._isolation.problem)
+            self.shell.group = self.group.close(
+                self.clock.now(), outcome, Reason.CANNOT_START, self._isolation.problem
+            )
         await self.agents.lead(self.shell.term, found)
 
     # orders
@@ -228,7 +268,9 @@ class Coordinator:
         try:
             match action:
                 case ChangeActiveNodes():
-                    await self._send_with_state(dict.fromkeys(self.shell.recipients(action), self._adoption()))
+                    await self._send_with_state(
+                        dict.fromkeys(self.shell.recipients(action), self._adoption())
+                    )
                 case ReleaseNode(place):
                     await self.agents.release(place)
                 case LaunchGeneration():
@@ -240,7 +282,9 @@ class Coordinator:
                 case StoreOutputs():
                     await self._store_outputs(action)
                 case AgentOrder() if isinstance(action, FollowsState):
-                    await self._send_with_state(dict.fromkeys(self.shell.recipients(action), action))
+                    await self._send_with_state(
+                        dict.fromkeys(self.shell.recipients(action), action)
+                    )
                 case AgentOrder():
                     order: AgentOrder[Any] = action
                     await self.agents.call(order)
@@ -251,8 +295,12 @@ class Coordinator:
         self._running.pop(action, None)
         self._pace.wake()
 
-    async def _send_with_state(self, orders: Mapping[int, AgentOrder[ResponseT]]) -> Mapping[int, ResponseT]:
-        """Send orders that follow from the newest state, so that a successor knows of that state."""
+    async def _send_with_state(
+        self, orders: Mapping[int, AgentOrder[ResponseT]]
+    ) -> Mapping[int, ResponseT]:
+        """Send orders that follow from the newest state, so that a successor knows of
+        that state.
+        """
         state = self.shell.saved(self.clock.now())
         if self.shell.carries_state(orders):
             return await self.agents.call_each(orders, PickledArgument(state))
@@ -262,14 +310,28 @@ class Coordinator:
     def _adoption(self) -> AdoptActiveNodes:
         spec = self.group.spec
         newcomers = tuple(place for place in spec.nodes if place.index not in self.spec.positions)
-        return AdoptActiveNodes((self.shell.term, self.shell.sequence), spec.active_indexes, newcomers, spec.owns_folder)
+        return AdoptActiveNodes(
+            (self.shell.term, self.shell.sequence), spec.active_indexes, newcomers, spec.owns_folder
+        )
 
     async def _launch(self, action: LaunchGeneration) -> None:
         spec = self.group.spec
-        hosts = tuple(sorted({address for a in self._observation().agents if a.status for address in a.status.addresses}))
+        hosts = tuple(
+            sorted(
+                {
+                    address
+                    for a in self._observation().agents
+                    if a.status
+                    for address in a.status.addresses
+                }
+            )
+        )
         has_state = action.restore.source != Source.NONE
         files = PrepareFiles(
-            action.generation, has_state, find_rejected(self.group.history.failures), self.group.protection.needs_resume_arguments
+            action.generation,
+            has_state,
+            find_rejected(self.group.history.failures),
+            self.group.protection.needs_resume_arguments,
         )
         rendezvous, arguments = await asyncio.gather(
             self.agents.call_one(spec.active_indexes[0], OpenRendezvous(action.generation, hosts)),
@@ -279,27 +341,47 @@ class Coordinator:
             return
         peers: tuple[str, ...] = ()
         if find_strategy(spec.framework, spec.strategy).peer_variables:
-            by_node = await asyncio.gather(*(self.agents.call_one(index, ReservePorts(action.generation)) for index in spec.active_indexes))
+            by_node = await asyncio.gather(
+                *(
+                    self.agents.call_one(index, ReservePorts(action.generation))
+                    for index in spec.active_indexes
+                )
+            )
             peers = tuple(peer for node in by_node for peer in node)
         if self.group.spec != spec:
             return
         order = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous)
         inboxes = [a.status.inbox for a in self._observation().agents if a.status]
-        orders = build_launch_orders(replace(order, peers=peers, arguments=arguments), spec, inboxes)
+        orders = build_launch_orders(
+            replace(order, peers=peers, arguments=arguments), spec, inboxes
+        )
         await self._send_launches(dict(zip(spec.active_indexes, orders, strict=True)), hosts)
 
-    async def _send_launches(self, orders: Mapping[int, LaunchOrder], hosts: tuple[str, ...]) -> None:
+    async def _send_launches(
+        self, orders: Mapping[int, LaunchOrder], hosts: tuple[str, ...]
+    ) -> None:
         """Add ``hosts``, which grow with the job, only for agents that do not have them."""
         if hosts != self._hosts:
             self._hosts = hosts
             self._trusting = set()
         trusting = self._trusting
-        informed = {a.index for a in self.agents.seen.values() if a.status and a.status.incarnation in trusting}
+        informed = {
+            a.index
+            for a in self.agents.seen.values()
+            if a.status and a.status.incarnation in trusting
+        }
         # Else agents may have newer ones.
         secrets = self.agents.secrets if self.shell.revision > self.spec.revision else None
-        launches = {index: LaunchRanks(own if index in informed else replace(own, hosts=hosts), secrets) for index, own in orders.items()}
+        launches = {
+            index: LaunchRanks(own if index in informed else replace(own, hosts=hosts), secrets)
+            for index, own in orders.items()
+        }
         answers = await self._send_with_state(launches)
-        trusting.update(status.incarnation for index, status in answers.items() if status.generation == orders[index].generation)
+        trusting.update(
+            status.incarnation
+            for index, status in answers.items()
+            if status.generation == orders[index].generation
+        )
 
     async def _fetch(self, action: FetchState) -> None:
         if action.generation == self.group.generation.number:
@@ -311,7 +393,11 @@ class Coordinator:
     async def _store_outputs(self, order: StoreOutputs) -> None:
         shared = await self.agents.call(ShareFiles(order.generation))
         failed = next((result for result in shared.values() if result.problem), None)
-        result = failed if failed is not None else await self.agents.call_one(self.group.spec.active_indexes[0], order)
+        result = (
+            failed
+            if failed is not None
+            else await self.agents.call_one(self.group.spec.active_indexes[0], order)
+        )
         if order.generation == self.group.generation.number:
             self._outputs = result
 
@@ -331,13 +417,22 @@ class Coordinator:
         return await self._notifier.after(seen)
 
     async def end(self, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
-        """End the group. A later call can only shorten the grace period. ``save``: write the newest state to storage first."""
+        """End the group.
+
+        A later call can only shorten the grace period. ``save``: write the newest state to storage
+        first.
+        """
         self._follow_server(fence)
         self.shell.end(grace_s, save, self.clock.now(), will_resume)
         self._pace.wake()
 
-    async def revise(self, revision: int, restart: RestartPolicy, secrets: Secrets, fence: int) -> None:
-        """Take changed budgets and secrets. Agents get the secrets with their next launch. Raises StaleServer."""
+    async def revise(
+        self, revision: int, restart: RestartPolicy, secrets: Secrets, fence: int
+    ) -> None:
+        """Take changed budgets and secrets.
+
+        Agents get the secrets with their next launch. Raises StaleServer.
+        """
         self._follow_server(fence)
         if self.shell.revise(revision, restart, self.clock.now()):
             self.agents.secrets = secrets
@@ -350,14 +445,19 @@ class Coordinator:
         self._pace.wake()
 
     async def drill(self, fault: str, rank: int) -> str:
-        """Inject a fault and return what was done. Raises ValueError if that is not possible now."""
+        """Inject a fault and return what was done.
+
+        Raises ValueError if that is not possible now.
+        """
         if fault == "corrupt_checkpoint":
             return await self.checkpoints.corrupt_newest(self.group.stored.damaged)
         try:
             index, (message, status) = await self._ask_agent_of(rank, InjectFault(fault, rank))
         except RayActorError:
             if fault != "agent":
-                raise ValueError(f"rank {rank} is not running; try again when the job trains") from None
+                raise ValueError(
+                    f"rank {rank} is not running; try again when the job trains"
+                ) from None
             # On a busy node, it kills itself before its answer is sent.
             return f"the agent of rank {rank} has died"
         self.agents.heard(index, status)
@@ -373,26 +473,41 @@ class Coordinator:
 
         async def of_node(index: int) -> dict[int, str]:
             try:
-                found = await asyncio.wait_for(self.agents.call_one(index, ShowStacks()), SHOW_STACKS_S)
+                found = await asyncio.wait_for(
+                    self.agents.call_one(index, ShowStacks()), SHOW_STACKS_S
+                )
             except (RayActorError, TimeoutError, KeyError):
                 return dict.fromkeys(spec.processes_on(index), "  its node does not respond")
             return dict.fromkeys(spec.processes_on(index), "  not running") | found
 
-        return {rank: text for node in await asyncio.gather(*map(of_node, spec.active_indexes)) for rank, text in node.items()}
+        return {
+            rank: text
+            for node in await asyncio.gather(*map(of_node, spec.active_indexes))
+            for rank, text in node.items()
+        }
 
     async def open_exec(self, order: ExecOrder) -> tuple[int, str]:
-        """Return the node of the command's rank, and the command with secrets masked. Raises ValueError if it is not possible now."""
+        """Return the node of the command's rank, and the command with secrets masked.
+
+        Raises ValueError if it is not possible now.
+        """
         return await self._ask_agent_of(order.rank, OpenExec(order))
 
     async def open_member_exec(self, order: ExecOrder) -> tuple[int, str]:
-        """Like ``open_exec``. Groups of 0.2 would ignore ``by_admin``, and the server knows them by the lack of this method."""
+        """Like ``open_exec``.
+
+        Groups of 0.2 would ignore ``by_admin``, and the server knows them by the lack of this
+        method.
+        """
         return await self.open_exec(order)
 
     async def _ask_agent_of(self, rank: int, order: AgentOrder[ResponseT]) -> tuple[int, ResponseT]:
         """Return the index of the rank's node and its agent's answer. Raises ValueError."""
         spec = self.group.spec
         if rank >= spec.processes:
-            raise ValueError(f"the job has shrunk, and now has only ranks 0 to {spec.processes - 1}")
+            raise ValueError(
+                f"the job has shrunk, and now has only ranks 0 to {spec.processes - 1}"
+            )
         index = spec.active_indexes[rank // spec.resources.processes_per_node]
         try:
             return index, await self.agents.call_one(index, order)
@@ -401,13 +516,26 @@ class Coordinator:
         except TimeoutError:
             raise ValueError(f"the node of rank {rank} did not respond; try again") from None
         except KeyError:
-            raise ValueError(f"the node of rank {rank} is not ready yet; try again when the job runs") from None
+            raise ValueError(
+                f"the node of rank {rank} is not ready yet; try again when the job runs"
+            ) from None
 
     async def close(self, fence: int, keep_snapshots: bool = False) -> bool:
-        """End all agents with their processes, and free their memory. Return whether all succeeded. The caller removes this actor."""
+        """End all agents with their processes, and free their memory.
+
+        Return whether all succeeded. The caller removes this actor.
+        """
         self._follow_server(fence)
         self.agents.closed = True
-        left, is_freed = await asyncio.gather(self.agents.call(CloseAgent(keep_snapshots), everyone=True), self.agents.release_holders())
+        left, is_freed = await asyncio.gather(
+            self.agents.call(CloseAgent(keep_snapshots), everyone=True),
+            self.agents.release_holders(),
+        )
         await self.agents.leave()
         needs_root = self.spec.unix_user is not None  # to remove its cgroups
-        return left.keys() >= build_node_report(self.group).held and not any(left.values()) and is_freed and not needs_root
+        return (
+            left.keys() >= build_node_report(self.group).held
+            and not any(left.values())
+            and is_freed
+            and not needs_root
+        )

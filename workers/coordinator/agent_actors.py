@@ -1,7 +1,8 @@
-"""The nodes of a group in Ray. Each has a reservation (a placement group of one bundle) and an agent (a named actor in that bundle).
+"""The nodes of a group in Ray.
 
-The server makes reservations, and the coordinator releases them one by one. Their names tell a restarted coordinator which nodes it has.
-A copy holder has only an agent.
+Each has a reservation (a placement group of one bundle) and an agent (a named actor in that
+bundle). The server makes reservations, and the coordinator releases them one by one. Their names
+tell a restarted coordinator which nodes it has. A copy holder has only an agent.
 """
 
 from __future__ import annotations
@@ -12,7 +13,10 @@ from collections.abc import Collection
 from typing import Any
 
 import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
+from ray.util.scheduling_strategies import (
+    NodeAffinitySchedulingStrategy,
+    PlacementGroupSchedulingStrategy,
+)
 
 from workers.agent.actor import Agent
 from workers.agent.address import NodeGone, find_node_address
@@ -32,18 +36,32 @@ LISTED_S = 1.0  # agents that are made within this time share one list of Ray's 
 def reserve_node(spec: GroupSpec, place: NodePlace) -> None:
     """Reserve a node's share of the resources, unless that has been done."""
     if _reservation(spec.key, place) is None:
-        bundle: dict[str, float] = {"CPU": spec.resources.cpus_per_node, "memory": int(spec.resources.memory_gb * 2**30)}
+        bundle: dict[str, float] = {
+            "CPU": spec.resources.cpus_per_node,
+            "memory": int(spec.resources.memory_gb * 2**30),
+        }
         if spec.resources.gpus_per_node:
             bundle["GPU"] = spec.resources.gpus_per_node
         name = reservation_name(spec.key, place.index, place.node_id)
-        ray.util.placement_group([bundle], name=name, lifetime="detached", bundle_label_selector=[{"ray.io/node-id": place.node_id}])
+        ray.util.placement_group(
+            [bundle],
+            name=name,
+            lifetime="detached",
+            bundle_label_selector=[{"ray.io/node-id": place.node_id}],
+        )
 
 
 def list_reserved_nodes(key: str) -> list[NodePlace]:
     """Return the nodes on which a group has a reservation."""
     pattern = re.compile(rf"{re.escape(key)}\.node\.(\d+)\.(\w+)")
-    names = [group["name"] for group in ray.util.placement_group_table().values() if group["state"] != "REMOVED"]
-    return [NodePlace(int(match[1]), match[2]) for name in names if (match := pattern.fullmatch(name))]
+    names = [
+        group["name"]
+        for group in ray.util.placement_group_table().values()
+        if group["state"] != "REMOVED"
+    ]
+    return [
+        NodePlace(int(match[1]), match[2]) for name in names if (match := pattern.fullmatch(name))
+    ]
 
 
 def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets) -> Any:
@@ -62,10 +80,16 @@ def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: S
         # Ray then reports a death within 20 ms, and the coordinator creates the next agent.
         "max_restarts": 0,
         "max_concurrency": 1000,
-        "scheduling_strategy": PlacementGroupSchedulingStrategy(reservation, placement_group_bundle_index=0),
+        "scheduling_strategy": PlacementGroupSchedulingStrategy(
+            reservation, placement_group_bundle_index=0
+        ),
     }
     owner = ray.get_runtime_context().namespace
-    return make_remote(Agent).options(**options).remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
+    return (
+        make_remote(Agent)
+        .options(**options)
+        .remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
+    )
 
 
 def make_holder(pickled: PickledArgument[GroupSpec], place: NodePlace) -> Any:
@@ -104,11 +128,16 @@ def release_node(key: str, place: NodePlace) -> None:
 
 
 def clean_up_machine(key: str, place: NodePlace) -> bool:
-    """Remove a node's processes and files without its agent, also after its machine has joined again with a new id.
+    """Remove a node's processes and files without its agent, also after its machine has joined
+    again with a new id.
 
-    Returns False if the machine is not in the cluster. Raises Ray's errors."""
+    Returns False if the machine is not in the cluster. Raises Ray's errors.
+    """
     successors = find_successors(ray.nodes(), place.node_id)
-    ray.get([start_on_node(node_id, clean_up_group, f"{key}.{place.index}") for node_id in successors], timeout=SWEEP_S)
+    ray.get(
+        [start_on_node(node_id, clean_up_group, f"{key}.{place.index}") for node_id in successors],
+        timeout=SWEEP_S,
+    )
     return bool(successors)
 
 

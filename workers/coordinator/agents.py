@@ -1,4 +1,6 @@
-"""Connects a coordinator to its agents: finds, creates, polls and replaces them, and sends them orders."""
+"""Connects a coordinator to its agents: finds, creates, polls and replaces them, and sends them
+orders.
+"""
 
 from __future__ import annotations
 
@@ -94,17 +96,28 @@ class AgentPool:
 
     def _make(self, index: int) -> Any:
         place = self._places[index]
-        return make_holder(self._spec, place) if index in self._holders else make_agent(self._spec, place, self.secrets)
+        return (
+            make_holder(self._spec, place)
+            if index in self._holders
+            else make_agent(self._spec, place, self.secrets)
+        )
 
     def _add(self, places: Iterable[NodePlace]) -> None:
         for place in places:
             if place.index not in self._places:
-                self._places[place.index], self.seen[place.index] = place, AgentObservation(place.index, None, self._clock.now())
+                self._places[place.index], self.seen[place.index] = (
+                    place,
+                    AgentObservation(place.index, None, self._clock.now()),
+                )
 
     # taking over
 
     async def find(self, ending: Callable[[], bool]) -> dict[int, FollowResponse]:
-        """Find or create the agents. Return the answers that arrived in time, by node. ``ending``: whether the group was asked to end."""
+        """Find or create the agents.
+
+        Return the answers that arrived in time, by node. ``ending``: whether the group was asked to
+        end.
+        """
         answers: dict[int, FollowResponse] = {}
         started = time.monotonic()
         self._add(await asyncio.to_thread(list_reserved_nodes, self._key))
@@ -112,14 +125,20 @@ class AgentPool:
         limit = FIND_S
         while missing and not self.closed and time.monotonic() - started < limit:
             found = await asyncio.gather(*(self._find_agent(i) for i in missing))
-            answers |= {index: answer for index, answer in zip(missing, found, strict=True) if answer is not None}
+            answers |= {
+                index: answer
+                for index, answer in zip(missing, found, strict=True)
+                if answer is not None
+            }
             missing = [i for i in missing if i not in answers and not self.seen[i].node_lost]
             limit = takeover_timeout_s(answers.values(), missing, ending())
             if missing:
                 for index in answers:  # or they would end themselves while we wait for the others
                     self._agents[index].follow.remote(0)
                 await asyncio.sleep(0.4 * self._heartbeat_s)
-        has_lost_state = len(answers) < len(self.seen) and not any(found.state for found in answers.values())
+        has_lost_state = len(answers) < len(self.seen) and not any(
+            found.state for found in answers.values()
+        )
         return answers | await self._find_holders() if has_lost_state else answers
 
     async def _find_holders(self) -> dict[int, FollowResponse]:
@@ -131,10 +150,16 @@ class AgentPool:
             return {}
         calls = (asyncio.wait_for(agent.follow.remote(0), FIND_S) for agent in agents)
         answers: dict[int, FollowResponse] = {}
-        for agent, found in zip(agents, await asyncio.gather(*calls, return_exceptions=True), strict=True):
+        for agent, found in zip(
+            agents, await asyncio.gather(*calls, return_exceptions=True), strict=True
+        ):
             if isinstance(found, BaseException):
                 _log.warning("a copy holder does not respond: %s", found)
-            elif found.state and (place := found.state.group.membership.copy.holder) and place.index == found.status.index:
+            elif (
+                found.state
+                and (place := found.state.group.membership.copy.holder)
+                and place.index == found.status.index
+            ):
                 self._add([place])
                 self._agents[place.index] = agent
                 answers[place.index] = found
@@ -144,7 +169,9 @@ class AgentPool:
         """Return the agent's answer; None if it does not respond yet or its node is lost."""
         try:
             self._agents[index] = await asyncio.to_thread(self._make, index)
-            answer: FollowResponse = await asyncio.wait_for(self._agents[index].follow.remote(0), FOLLOW_S)
+            answer: FollowResponse = await asyncio.wait_for(
+                self._agents[index].follow.remote(0), FOLLOW_S
+            )
             return answer
         except NodeGone:
             await self._lost(index)
@@ -158,7 +185,10 @@ class AgentPool:
         self.term = term
         for index, found in answers.items():
             self.heard(index, found.status)
-        await asyncio.gather(*(asyncio.wait_for(self._agents[i].follow.remote(term), FOLLOW_S) for i in answers), return_exceptions=True)
+        await asyncio.gather(
+            *(asyncio.wait_for(self._agents[i].follow.remote(term), FOLLOW_S) for i in answers),
+            return_exceptions=True,
+        )
 
     # watching
 
@@ -168,7 +198,9 @@ class AgentPool:
             self._spec = PickledArgument(group.spec)
         self._add(group.members)
         self._holders |= group.membership.copy.indexes
-        self._stand_ins = [place.index for place in group.membership.leaving if place.index in self._holders]
+        self._stand_ins = [
+            place.index for place in group.membership.leaving if place.index in self._holders
+        ]
         members = {place.index for place in group.members}
         for index in self._watchers.keys() - members:
             self._watchers.pop(index).cancel()
@@ -180,7 +212,10 @@ class AgentPool:
         return heartbeat_s(len(self._spec.value.nodes))
 
     async def _watch(self, index: int) -> None:
-        """Poll one agent until the group closes or the node is lost. Replace the agent if its process dies."""
+        """Poll one agent until the group closes or the node is lost.
+
+        Replace the agent if its process dies.
+        """
         while not (self.closed or self.seen[index].node_lost):
             agent = self._agents.get(index)
             if agent is None:
@@ -201,7 +236,11 @@ class AgentPool:
                 await self._replace_agent(index)
             except Exception as error:  # keep polling whatever Ray raises
                 if isinstance(error, RayTaskError) and isinstance(error.cause, StaleLeader):
-                    _log.warning("agent %s follows another coordinator, so this one exits: %s", index, error.cause)
+                    _log.warning(
+                        "agent %s follows another coordinator, so this one exits: %s",
+                        index,
+                        error.cause,
+                    )
                     os._exit(1)  # Ray starts a new coordinator if none leads
                 if not isinstance(error, RayActorError):
                     _log.warning("agent %s failed to answer: %s", index, error)
@@ -213,7 +252,9 @@ class AgentPool:
         known = self.seen[index].status
         wait_s = self._heartbeat_s
         version = known.version if known else 0
-        status = await asyncio.wait_for(agent.poll.remote(self.term, version, wait_s), wait_s + POLL_S)
+        status = await asyncio.wait_for(
+            agent.poll.remote(self.term, version, wait_s), wait_s + POLL_S
+        )
         self.heard(index, status)
         # The node's other ranks will change too, and one answer can cover all.
         if status.version != version and wait_s > SHORTEST_S:
@@ -229,7 +270,9 @@ class AgentPool:
             if had_one:
                 self._say(
                     AgentEvent(
-                        EventReason.COMPONENT_RESTARTED, f"node {self._places[index].label} has a new agent; its launcher is warming up"
+                        EventReason.COMPONENT_RESTARTED,
+                        f"node {self._places[index].label} has a new agent; "
+                        "its launcher is warming up",
                     )
                 )
             self.heard(index, found.status)
@@ -244,7 +287,9 @@ class AgentPool:
         """Ask Ray whether the node of a silent agent is still alive."""
         alive = False
         try:
-            await run_in_thread(find_node_address, self._places[index].node_id, limit_s=RAY_TIMEOUT_S)
+            await run_in_thread(
+                find_node_address, self._places[index].node_id, limit_s=RAY_TIMEOUT_S
+            )
             alive = True
         except NodeGone:
             await self._lost(index)
@@ -256,8 +301,14 @@ class AgentPool:
     async def _lost(self, index: int) -> None:
         if not self.seen[index].node_lost:
             # If all nodes are on this machine, we can end the ranks ourselves.
-            ended = is_only_machine() and not await asyncio.to_thread(clean_up_group, f"{self._key}.{index}", keep_snapshots=True)
-            self.seen[index] = replace(self.seen[index], node_lost=True, ranks_ended_by=self._clock.now() + (0.0 if ended else RANKS_END_S))
+            ended = is_only_machine() and not await asyncio.to_thread(
+                clean_up_group, f"{self._key}.{index}", keep_snapshots=True
+            )
+            self.seen[index] = replace(
+                self.seen[index],
+                node_lost=True,
+                ranks_ended_by=self._clock.now() + (0.0 if ended else RANKS_END_S),
+            )
             self._changed(True)
 
     def heard(self, index: int, status: AgentStatus) -> None:
@@ -270,18 +321,29 @@ class AgentPool:
         old = known.notes_left_out + len(known.notes) if known is not None and same else 0
         for rank, reason, text in status.notes[max(0, old - status.notes_left_out) :]:
             self._say(AgentEvent(reason, text, rank, again=not old))
-        for generation, text in status.jumps[len(known.jumps) if known is not None and same else 0 :]:
+        for generation, text in status.jumps[
+            len(known.jumps) if known is not None and same else 0 :
+        ]:
             self._say(AgentEvent(EventReason.CURVE_JUMPED, text, again=True, generation=generation))
         now = self._clock.now()
         offset = self._offsets.setdefault(index, ClockOffset())
         offset.heard(status, now)
-        routine = known is not None and same and known.version == status.version and self.seen[index].missing_since is None
-        self.seen[index] = AgentObservation(index, shift_to_local_clock(status, offset.seconds), heard_at=now)
+        routine = (
+            known is not None
+            and same
+            and known.version == status.version
+            and self.seen[index].missing_since is None
+        )
+        self.seen[index] = AgentObservation(
+            index, shift_to_local_clock(status, offset.seconds), heard_at=now
+        )
         self._changed(not routine)
 
     def _missed(self, index: int, died: bool) -> None:
         known = self.seen[index]
-        self.seen[index] = replace(known, missing_since=known.missing_since or self._clock.now(), died=died or known.died)
+        self.seen[index] = replace(
+            known, missing_since=known.missing_since or self._clock.now(), died=died or known.died
+        )
         self._changed(True)
 
     def excuse(self, lapse_s: float) -> None:
@@ -292,30 +354,53 @@ class AgentPool:
 
     # orders
 
-    async def call_one(self, index: int, order: AgentOrder[ResponseT], state: StatePayload = None) -> ResponseT:
-        """Send an order to one agent and return its answer. Raises Ray's errors and TimeoutError."""
+    async def call_one(
+        self, index: int, order: AgentOrder[ResponseT], state: StatePayload = None
+    ) -> ResponseT:
+        """Send an order to one agent and return its answer.
+
+        Raises Ray's errors and TimeoutError.
+        """
         return await self._send(index, PickledArgument(order), state)
 
-    async def _send(self, index: int, order: PickledArgument[AgentOrder[ResponseT]], state: StatePayload) -> ResponseT:
+    async def _send(
+        self, index: int, order: PickledArgument[AgentOrder[ResponseT]], state: StatePayload
+    ) -> ResponseT:
         agent = self._agents[index]
-        answer: ResponseT = await asyncio.wait_for(agent.apply.remote(self.term, order, state), None if order.value.long else ORDER_S)
+        answer: ResponseT = await asyncio.wait_for(
+            agent.apply.remote(self.term, order, state), None if order.value.long else ORDER_S
+        )
         if isinstance(answer, AgentStatus) and self._agents[index] is agent:
             self.heard(index, answer)
         return answer
 
-    async def call(self, order: AgentOrder[ResponseT], everyone: bool = False, without: Collection[int] = ()) -> Mapping[int, ResponseT]:
-        """Send an order to the lineup, or to all agents but copy holders. One stands in for an absent lineup. See ``call_each``."""
+    async def call(
+        self, order: AgentOrder[ResponseT], everyone: bool = False, without: Collection[int] = ()
+    ) -> Mapping[int, ResponseT]:
+        """Send an order to the lineup, or to all agents but copy holders.
+
+        One stands in for an absent lineup. See ``call_each``.
+        """
         if everyone:
-            return await self.call_each({index: order for index in self._agents if index not in self._holders})
+            return await self.call_each(
+                {index: order for index in self._agents if index not in self._holders}
+            )
         nodes = [index for index in self._spec.value.active_indexes if index not in without]
         return await self.call_each(dict.fromkeys(nodes or self._stand_ins, order))
 
-    async def call_each(self, orders: Mapping[int, AgentOrder[ResponseT]], state: StatePayload = None) -> Mapping[int, ResponseT]:
-        """Send each node that has an agent its order, and return the answers by node. Raises the first error after all answered."""
+    async def call_each(
+        self, orders: Mapping[int, AgentOrder[ResponseT]], state: StatePayload = None
+    ) -> Mapping[int, ResponseT]:
+        """Send each node that has an agent its order, and return the answers by node.
+
+        Raises the first error after all answered.
+        """
         indexes = [index for index in orders if index in self._agents]
         distinct = {id(order): order for order in orders.values()}
         pickled = {key: PickledArgument(order) for key, order in distinct.items()}
-        answers = await asyncio.gather(*(self._send(i, pickled[id(orders[i])], state) for i in indexes), return_exceptions=True)
+        answers = await asyncio.gather(
+            *(self._send(i, pickled[id(orders[i])], state) for i in indexes), return_exceptions=True
+        )
         by_node: dict[int, ResponseT] = {}
         for index, answer in zip(indexes, answers, strict=True):
             if isinstance(answer, BaseException):
@@ -336,16 +421,23 @@ class AgentPool:
                 await self.call_one(index, KeepState(), pickled)
                 accepted.set()
 
-        self._saves = [task for task in self._saves if not task.done()] + [asyncio.create_task(send(index)) for index in keepers]
+        self._saves = [task for task in self._saves if not task.done()] + [
+            asyncio.create_task(send(index)) for index in keepers
+        ]
         return accepted
 
     # ending
 
     async def release(self, place: NodePlace) -> None:
-        """Clean up a retired node and free its resources. Raises an error while it is cut off, so that it is not granted again yet."""
+        """Clean up a retired node and free its resources.
+
+        Raises an error while it is cut off, so that it is not granted again yet.
+        """
         is_holder = place.index in self._holders
         try:
-            await asyncio.wait_for(self.call_one(place.index, CloseAgent()), HOLDER_S if is_holder else CLOSE_S)
+            await asyncio.wait_for(
+                self.call_one(place.index, CloseAgent()), HOLDER_S if is_holder else CLOSE_S
+            )
             clean = True
         except Exception:
             clean = False
@@ -356,8 +448,13 @@ class AgentPool:
         self.released.add(place.index)
 
     async def release_holders(self) -> bool:
-        """Release those that are left, without waiting for long. Return whether all are cleaned up."""
-        places = [self._places[index] for index in self._holders - self.released if index in self._places]
+        """Release those that are left, without waiting for long.
+
+        Return whether all are cleaned up.
+        """
+        places = [
+            self._places[index] for index in self._holders - self.released if index in self._places
+        ]
         with contextlib.suppress(Exception):
             await asyncio.wait_for(asyncio.gather(*map(self.release, places)), 2 * HOLDER_S)
         return all(place.index in self.released for place in places)
@@ -370,7 +467,9 @@ class AgentPool:
         return await run_in_thread(clean_up_machine, self._key, place)
 
     async def _sweep_when_back(self, place: NodePlace) -> None:
-        """Orphan cleanup skips running groups, so the machine's snapshots would fill its memory until the job ends."""
+        """Orphan cleanup skips running groups, so the machine's snapshots would fill its memory
+        until the job ends.
+        """
         while not self.closed:
             await asyncio.sleep(RETURN_CHECK_S)
             with contextlib.suppress(Exception):
@@ -380,4 +479,7 @@ class AgentPool:
     async def leave(self) -> None:
         """End the agents' processes. Their ranks must have ended."""
         agents = [agent for index, agent in self._agents.items() if index not in self._holders]
-        await asyncio.gather(*(asyncio.wait_for(agent.leave.remote(), ORDER_S) for agent in agents), return_exceptions=True)
+        await asyncio.gather(
+            *(asyncio.wait_for(agent.leave.remote(), ORDER_S) for agent in agents),
+            return_exceptions=True,
+        )

@@ -1,7 +1,7 @@
 """Prepares the arguments of calls to actors.
 
-``split_arguments`` splits them into small pieces, because Ray moves arguments above 100 KiB to its object store. They may be lost from
-there before Ray restarts the actor.
+``split_arguments`` splits them into small pieces, because Ray moves arguments above 100 KiB to its
+object store. They may be lost from there before Ray restarts the actor.
 """
 
 from __future__ import annotations

@@ -18,7 +18,13 @@ class ChangeNotifier:
 
     def look(self, group: Group) -> None:
         recovered = sum(i.recovered_at is not None for i in group.history.incidents)
-        known = (describe_phase(group)[0], group.generation.number, len(group.history.incidents), recovered, group.membership)
+        known = (
+            describe_phase(group)[0],
+            group.generation.number,
+            len(group.history.incidents),
+            recovered,
+            group.membership,
+        )
         if known != self._known:
             self._known = known
             self.count += 1

@@ -1,7 +1,8 @@
-"""The coordinator's side of the two-phase commit: every agent writes its node's share, then the manifest is written.
+"""The coordinator's side of the two-phase commit: every agent writes its node's share, then the
+manifest is written.
 
-A checkpoint is committed only if all shares are written and its generation is still current. After STALL_S without progress, the write is
-abandoned, and its files are removed once storage responds.
+A checkpoint is committed only if all shares are written and its generation is still current. After
+STALL_S without progress, the write is abandoned, and its files are removed once storage responds.
 """
 
 from __future__ import annotations
@@ -28,7 +29,12 @@ from workers.contract.orders import (
     ResponseT,
     WriteShare,
 )
-from workers.policy.model.checkpoint_actions import CheckpointSaved, SaveCheckpoint, TaskFailed, TaskResult
+from workers.policy.model.checkpoint_actions import (
+    CheckpointSaved,
+    SaveCheckpoint,
+    TaskFailed,
+    TaskResult,
+)
 from workers.storage.folders import StorageFull, local_path
 from workers.storage.owner import FolderOwner, NotMounted, claim_ownership, require_mounted
 from workers.system.background import BoundedExecutor
@@ -42,7 +48,9 @@ DISCARD_S = 10.0
 class OrderBroadcaster(Protocol):
     """Sends an order to the agents of the lineup, and returns their answers by node."""
 
-    def __call__(self, order: AgentOrder[ResponseT], /, *, without: Collection[int] = ()) -> Awaitable[Mapping[int, ResponseT]]: ...
+    def __call__(
+        self, order: AgentOrder[ResponseT], /, *, without: Collection[int] = ()
+    ) -> Awaitable[Mapping[int, ResponseT]]: ...
 
 
 class _AgentSilentError(Exception):
@@ -76,7 +84,10 @@ class CheckpointCommitter:
     _tidying: asyncio.Task[None] | None = None  # after the newest abandoned write
 
     async def save(self, task: SaveCheckpoint) -> None:
-        """Save a checkpoint and report the result. Report a second one if storage commits it after the timeout."""
+        """Save a checkpoint and report the result.
+
+        Report a second one if storage commits it after the timeout.
+        """
         started = self.now()
         spec = self.spec
         step = task.step
@@ -87,15 +98,37 @@ class CheckpointCommitter:
                 await asyncio.wait_for(asyncio.shield(self._tidying), STALL_S)
             await asyncio.wait_for(self.calls.settled(), STALL_S)
             await self.require_mounted()
-            await self.calls.make(claim_ownership, spec.storage_url, FolderOwner(spec.job_id, spec.attempt, generation), limit_s=STALL_S)
+            await self.calls.make(
+                claim_ownership,
+                spec.storage_url,
+                FolderOwner(spec.job_id, spec.attempt, generation),
+                limit_s=STALL_S,
+            )
             # The previous coordinator may have committed it without reporting it.
             record = await self.calls.make(
-                find_committed_checkpoint, spec.storage_url, spec.job_id, step, spec.attempt, generation, task.is_base, limit_s=STALL_S
+                find_committed_checkpoint,
+                spec.storage_url,
+                spec.job_id,
+                step,
+                spec.attempt,
+                generation,
+                task.is_base,
+                limit_s=STALL_S,
             )
             if record is None:
                 shares = await self._shares(task)
                 await self.require_mounted()
-                whole = (spec.storage_url, spec.job_id, spec.attempt, generation, step, spec.world_size, shares, started, self.now())
+                whole = (
+                    spec.storage_url,
+                    spec.job_id,
+                    spec.attempt,
+                    generation,
+                    step,
+                    spec.world_size,
+                    shares,
+                    started,
+                    self.now(),
+                )
                 record = await self.calls.make(commit.run, *whole, task.is_base, limit_s=STALL_S)
             self.report(CheckpointSaved(record))
         except Exception as error:
@@ -107,7 +140,9 @@ class CheckpointCommitter:
 
     async def require_mounted(self) -> None:
         """Raises NotMounted, OSError."""
-        await self.calls.make(require_mounted, self.spec.storage_url, self.spec.owns_folder, limit_s=STALL_S)
+        await self.calls.make(
+            require_mounted, self.spec.storage_url, self.spec.owns_folder, limit_s=STALL_S
+        )
 
     def _failure(self, task: SaveCheckpoint, error: BaseException) -> TaskFailed:
         if isinstance(error, TimeoutError):
@@ -116,7 +151,9 @@ class CheckpointCommitter:
             return TaskFailed(task, str(error), unusable=True)
         if isinstance(error, RayActorError | _AgentSilentError):
             what = "stopped responding" if isinstance(error, _AgentSilentError) else "died"
-            return TaskFailed(task, f"KeepStep's agent on a node {what} during the write", agent_died=True)
+            return TaskFailed(
+                task, f"KeepStep's agent on a node {what} during the write", agent_died=True
+            )
         url = self.spec.storage_url
         return TaskFailed(
             task,
@@ -134,12 +171,26 @@ class CheckpointCommitter:
             return
         with contextlib.suppress(Exception):
             await self.calls.make(
-                discard_failed_write, self.spec.storage_url, task.step, self.spec.attempt, task.generation, task.is_base, limit_s=STALL_S
+                discard_failed_write,
+                self.spec.storage_url,
+                task.step,
+                self.spec.attempt,
+                task.generation,
+                task.is_base,
+                limit_s=STALL_S,
             )
 
     async def _shares(self, task: SaveCheckpoint) -> list[NodeShare]:
-        """Let all nodes write their shares. After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilent."""
-        work = asyncio.ensure_future(self.call(WriteShare(task.step, task.generation, task.repairs, task.is_base), without=task.absent))
+        """Let all nodes write their shares.
+
+        After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilent.
+        """
+        work = asyncio.ensure_future(
+            self.call(
+                WriteShare(task.step, task.generation, task.repairs, task.is_base),
+                without=task.absent,
+            )
+        )
         last = None
         moved_at = time.monotonic()
         while not work.done():
@@ -154,7 +205,11 @@ class CheckpointCommitter:
             elif not work.done() and time.monotonic() - moved_at > STALL_S:
                 if not await self._abandon(task, work):
                     raise _AgentSilentError
-                written = f" ({last.bytes} of {last.total_bytes} bytes were written)" if last is not None else ""
+                written = (
+                    f" ({last.bytes} of {last.total_bytes} bytes were written)"
+                    if last is not None
+                    else ""
+                )
                 raise TimeoutError(self._hung() + written)
         return [share for shares in work.result().values() for share in shares]
 
@@ -162,19 +217,25 @@ class CheckpointCommitter:
         """Return whether all agents have confirmed it. They do even while storage hangs."""
         work.cancel()
         with contextlib.suppress(Exception):
-            await asyncio.wait_for(self.call(AbandonShare(task.step), without=task.absent), ABANDON_S)
+            await asyncio.wait_for(
+                self.call(AbandonShare(task.step), without=task.absent), ABANDON_S
+            )
             return True
         return False
 
     def _hung(self) -> str:
         return (
-            f"{self.spec.storage_url} accepted no data for {STALL_S:.0f} s, so this checkpoint was abandoned. The previous checkpoint is "
-            "intact. Check the storage; KeepStep retries when it responds"
+            f"{self.spec.storage_url} accepted no data for {STALL_S:.0f} s, "
+            "so this checkpoint was abandoned. The previous checkpoint is intact. "
+            "Check the storage; KeepStep retries when it responds"
         )
 
 
 def _is_from_storage(error: BaseException, storage_url: str) -> bool:
-    """The write is its own probe, because a small one would fit where a checkpoint does not. Clients of object stores raise any type."""
+    """The write is its own probe, because a small one would fit where a checkpoint does not.
+
+    Clients of object stores raise any type.
+    """
     if isinstance(error, StateError):
         return isinstance(error, StorageFull)
     return isinstance(error, OSError) or local_path(storage_url) is None
@@ -186,5 +247,8 @@ def _failure_text(error: BaseException, storage_url: str) -> str:
         return str(error)
     if isinstance(error, OSError) and error.strerror:
         path = error.filename or storage_url
-        return f"{path} cannot be written: {error.strerror}. Check its permissions and free space. The previous checkpoint is intact"
+        return (
+            f"{path} cannot be written: {error.strerror}. Check its permissions and free space. "
+            "The previous checkpoint is intact"
+        )
     return f"{storage_url}: {type(error).__name__}: {error}"

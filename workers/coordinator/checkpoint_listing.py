@@ -1,4 +1,5 @@
-"""Lists the checkpoints in storage for a recovery, and stores what later attempts must know about this group.
+"""Lists the checkpoints in storage for a recovery, and stores what later attempts must know about
+this group.
 
 Late answers are dropped. Storage that never responds does not block later requests.
 """
@@ -48,8 +49,9 @@ USED_IN = frozenset({CoordinatorState.LOCATING, CoordinatorState.STAGING})
 
 @dataclass
 class CatalogReader:
-    """``found``: None until storage was read in this recovery; ``refused``: why this attempt may not use the folder; ``run_ended``: the
-    outcome of an earlier attempt."""
+    """``found``: None until storage was read in this recovery; ``refused``: why this attempt may
+    not use the folder; ``run_ended``: the outcome of an earlier attempt.
+    """
 
     spec: GroupSpec
     group: Callable[[], Group]
@@ -72,17 +74,29 @@ class CatalogReader:
         return read.result() if read and read.done() and not read.exception() else None
 
     def keep_up(self) -> None:
-        """Drop the listing and the base checkpoint when the recovery is over, and write marks. Call this after each decision."""
+        """Drop the listing and the base checkpoint when the recovery is over, and write marks.
+
+        Call this after each decision.
+        """
         group = self.group()
         if group.stage not in USED_IN:
             self.found = self.problem = None
-        if group.stage in (CoordinatorState.TRAINING, CoordinatorState.CLOSING) and group.generation.number != self._swept_generation:
+        if (
+            group.stage in (CoordinatorState.TRAINING, CoordinatorState.CLOSING)
+            and group.generation.number != self._swept_generation
+        ):
             # If this fails, the next generation tries again.
             self._swept_generation = group.generation.number
-            start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, group.generation.number)
+            start_thread(
+                remove_bases, self.spec.storage_url, self.spec.attempt, group.generation.number
+            )
         if needs_last_step(group) and group.generation.number not in self._last_steps:
             before = (self.spec.attempt, group.generation.number)
-            self._last_steps = {group.generation.number: start_thread(lambda: SegmentStore(self.spec.storage_url, before).last_step())}
+            self._last_steps = {
+                group.generation.number: start_thread(
+                    lambda: SegmentStore(self.spec.storage_url, before).last_step()
+                )
+            }
         if group.stored.kept_step is not None:
             self._mark(mark_kept, group.stored.kept_step)
         for rollback in group.protection.rollbacks:
@@ -106,17 +120,29 @@ class CatalogReader:
         run_ended = None
         try:
             spec = replace(self.spec, owns_folder=self.group().spec.owns_folder)
-            listed = await run_in_thread(read_catalog, spec, self.group().generation.number, self.group().protection, limit_s=READ_S)
-            run_ended = await run_in_thread(read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S)
+            listed = await run_in_thread(
+                read_catalog,
+                spec,
+                self.group().generation.number,
+                self.group().protection,
+                limit_s=READ_S,
+            )
+            run_ended = await run_in_thread(
+                read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S
+            )
             if spec.inherits is not None:
-                self.after_rollbacks = await run_in_thread(first_after_rollbacks, spec.storage_url, limit_s=READ_S)
+                self.after_rollbacks = await run_in_thread(
+                    first_after_rollbacks, spec.storage_url, limit_s=READ_S
+                )
             found, past = listed
         except Fenced as error:
             refused = str(error)
         except TimeoutError:
             problem = f"{self.spec.storage_url} did not respond within {READ_S:.0f} s"
         except Exception as error:
-            problem = str(error) if isinstance(error, StateError) else f"{type(error).__name__}: {error}"
+            problem = (
+                str(error) if isinstance(error, StateError) else f"{type(error).__name__}: {error}"
+            )
             # Else the error may come from the origin's storage.
             if self.group().storage_is_untried and self.spec.origin is None:
                 refused = explain_refusal(self.spec.storage_url, error)
@@ -129,7 +155,10 @@ class CatalogReader:
             self.past_generation = max(self.past_generation, past)
 
     async def leave_outcome(self) -> None:
-        """Store the outcome, in case the cluster is lost before the server learns it. Only logs errors."""
+        """Store the outcome, in case the cluster is lost before the server learns it.
+
+        Only logs errors.
+        """
         group = self.group()
         if group.result.outcome not in FINAL_OUTCOMES:
             return
@@ -146,18 +175,24 @@ class CatalogReader:
             sheet,
         )
         try:
-            await run_in_thread(require_mounted, spec.storage_url, group.spec.owns_folder, limit_s=READ_S)
+            await run_in_thread(
+                require_mounted, spec.storage_url, group.spec.owns_folder, limit_s=READ_S
+            )
             await run_in_thread(write_outcome, self.spec.storage_url, ended, limit_s=READ_S)
         except Exception as error:
             _log.warning("the outcome could not be written to storage: %s", error)
 
 
-def read_catalog(spec: GroupSpec, generation: int, protection: ProtectionState | None = None) -> tuple[tuple[CatalogEntry, ...], int]:
-    """Return (checkpoints in the job's folder, newest first; newest generation of this attempt found there, or -1).
+def read_catalog(
+    spec: GroupSpec, generation: int, protection: ProtectionState | None = None
+) -> tuple[tuple[CatalogEntry, ...], int]:
+    """Return (checkpoints in the job's folder, newest first; newest generation of this attempt
+    found there, or -1).
 
-    Claims the folder, so that earlier attempts can no longer commit. Removes their incomplete checkpoints, unless all complete ones were
-    lost: the incomplete ones then count as damaged, so that the job does not start from zero. Ignores checkpoints of other jobs, except the
-    one that this job starts from. Raises Fenced, OSError.
+    Claims the folder, so that earlier attempts can no longer commit. Removes their incomplete
+    checkpoints, unless all complete ones were lost: the incomplete ones then count as damaged, so
+    that the job does not start from zero. Ignores checkpoints of other jobs, except the one that
+    this job starts from. Raises Fenced, OSError.
     """
     require_mounted(spec.storage_url, spec.owns_folder)
     past = generation_in_storage(spec.storage_url, spec.attempt)
@@ -170,7 +205,9 @@ def read_catalog(spec: GroupSpec, generation: int, protection: ProtectionState |
         found = [c for c in found if c.manifest or whole]
     require_mounted(spec.storage_url, is_claimed=True)  # it may have gone during the listing
     abandons = (protection or ProtectionState()).abandons
-    if spec.origin is not None and all(c.abandoned or abandons(c.step, c.attempt, c.generation) for c in found):
+    if spec.origin is not None and all(
+        c.abandoned or abandons(c.step, c.attempt, c.generation) for c in found
+    ):
         return to_catalog_entries(read_origin(spec.origin)), past
     listed = list(to_catalog_entries(found))
     if found:
@@ -187,11 +224,18 @@ def to_catalog_entries(listed: Iterable[CheckpointRef]) -> tuple[CatalogEntry, .
 def _convert(ref: CheckpointRef) -> CatalogEntry:
     found = CatalogEntry(ref.url, ref.step, ref.problem, ref.finite, ref.manifest)
     found = replace(found, abandoned=ref.abandoned, attempt=ref.attempt, generation=ref.generation)
-    return replace(found, world_size=ref.record.world_size, ruined=ref.record.ruined) if ref.record else found
+    return (
+        replace(found, world_size=ref.record.world_size, ruined=ref.record.ruined)
+        if ref.record
+        else found
+    )
 
 
 def read_origin(origin: Origin) -> list[CheckpointRef]:
-    """Return the checkpoint that the job starts from, then older ones in case it is damaged. Raises Fenced, OSError."""
+    """Return the checkpoint that the job starts from, then older ones in case it is damaged.
+
+    Raises Fenced, OSError.
+    """
     if not origin.job_id:
         return [find_imported_checkpoint(origin.url, origin.step)]
     storage_url, _, name = origin.url.rsplit("/", 2)
@@ -200,10 +244,17 @@ def read_origin(origin: Origin) -> list[CheckpointRef]:
     except FileNotFoundError:
         return []
     named = parse_folder_name(name)
-    older = (c for c in list_checkpoints(storage_url) if named is None or age_key(c.step, c.attempt, c.generation) <= age_key(*named))
+    older = (
+        c
+        for c in list_checkpoints(storage_url)
+        if named is None or age_key(c.step, c.attempt, c.generation) <= age_key(*named)
+    )
     if origin.is_of_other_project:  # the ranks would trust a later step as the job's own
         older = (c for c in older if c.step <= origin.step)
-    return [_without_foreign(replace(c, abandoned=c.abandoned and c.url != origin.url), origin.job_id) for c in older]
+    return [
+        _without_foreign(replace(c, abandoned=c.abandoned and c.url != origin.url), origin.job_id)
+        for c in older
+    ]
 
 
 def _refuse_planted(origin: Origin, storage_url: str) -> None:
@@ -213,7 +264,9 @@ def _refuse_planted(origin: Origin, storage_url: str) -> None:
         return
     planted = explain_planted(folder)
     if planted:
-        raise Fenced(f"cannot start from {origin.source}: {planted}; submit a new job with another storage")
+        raise Fenced(
+            f"cannot start from {origin.source}: {planted}; submit a new job with another storage"
+        )
 
 
 def _without_foreign(found: CheckpointRef, job_id: str) -> CheckpointRef:

@@ -1,4 +1,5 @@
-"""Runs the tasks of ``workers.policy.checkpoints.checkpointing`` and collects their results for the next decision.
+"""Runs the tasks of ``workers.policy.checkpoints.checkpointing`` and collects their results for the
+next decision.
 
 Every task ends with a result.
 """
@@ -14,7 +15,13 @@ from ray.exceptions import RayActorError
 
 from keepstep.snapshot.formats.checkpoint_format import FileEntry
 from keepstep.state.tree import StateError
-from workers.checkpoint.catalog import classify_read_error, list_array_files, list_checkpoints, remove_checkpoint, verify_checkpoint
+from workers.checkpoint.catalog import (
+    classify_read_error,
+    list_array_files,
+    list_checkpoints,
+    remove_checkpoint,
+    verify_checkpoint,
+)
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import remove_unneeded
 from workers.checkpoint.verification_files import list_kept_steps
@@ -55,7 +62,9 @@ RESTORE_TEST_S = 330.0  # for a restore test; agents give up sooner
 
 
 class CheckpointTasks:
-    """``each``: see Agents; ``progress``: see Committer; ``changed`` is called after each result and each task."""
+    """``each``: see Agents; ``progress``: see Committer; ``changed`` is called after each result
+    and each task.
+    """
 
     def __init__(
         self,
@@ -100,8 +109,12 @@ class CheckpointTasks:
                 case SaveCheckpoint():
                     await self.committer.save(task)
                 case TryRestore(url, step):
-                    answers = await asyncio.wait_for(self._call(TryShare(url, step)), RESTORE_TEST_S)
-                    self._report(RestoreTried(task, tuple(answers[index] for index in sorted(answers))))
+                    answers = await asyncio.wait_for(
+                        self._call(TryShare(url, step)), RESTORE_TEST_S
+                    )
+                    self._report(
+                        RestoreTried(task, tuple(answers[index] for index in sorted(answers)))
+                    )
                 case NameDifference():
                     self._report(await self._name_difference(task))
                 case VerifyCheckpoint():
@@ -111,15 +124,21 @@ class CheckpointTasks:
         except RayActorError:
             self._report(TaskFailed(task, "KeepStep's agent on a node died"))
         except Exception as error:
-            self._report(TaskFailed(task, str(error) or f"{self._spec.storage_url} did not respond in time"))
+            self._report(
+                TaskFailed(task, str(error) or f"{self._spec.storage_url} did not respond in time")
+            )
         finally:
             del self.running[task]
             self._changed()
 
     async def _name_difference(self, task: NameDifference) -> DifferenceNamed:
         with contextlib.suppress(Exception):  # the difference counts without a name too
-            answers = await asyncio.wait_for(self._call(ReadArrayDigests(task.step, task.ranks)), NAMING_S)
-            by_rank = {rank: arrays for answer in answers.values() for rank, arrays in answer.items()}
+            answers = await asyncio.wait_for(
+                self._call(ReadArrayDigests(task.step, task.ranks)), NAMING_S
+            )
+            by_rank = {
+                rank: arrays for answer in answers.values() for rank, arrays in answer.items()
+            }
             return DifferenceNamed(name_arrays(*(by_rank[rank] for rank in task.ranks)))
         return DifferenceNamed("")
 
@@ -133,11 +152,16 @@ class CheckpointTasks:
         if problem is not None or task.drilled:
             return CheckpointVerified(task, None if problem is None else str(problem), seconds)
         found = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
-        kept_steps = await self._calls.make(list_kept_steps, self._spec.storage_url, limit_s=STALL_S)
+        kept_steps = await self._calls.make(
+            list_kept_steps, self._spec.storage_url, limit_s=STALL_S
+        )
         return CheckpointVerified(task, None, seconds, to_catalog_entries(found), kept_steps)
 
     async def _prune(self, urls: tuple[str, ...]) -> CheckpointsPruned:
-        """Remove checkpoints, then the frozen files that only they needed. Continue after errors, but stop at a timeout."""
+        """Remove checkpoints, then the frozen files that only they needed.
+
+        Continue after errors, but stop at a timeout.
+        """
         gone = []
         stuck = []
         for url in urls:
@@ -151,15 +175,30 @@ class CheckpointTasks:
                 stuck.append(str(error))
         else:
             try:
-                await self._calls.make(remove_unneeded, self._spec.storage_url, self._spec.attempt, limit_s=STALL_S)
+                await self._calls.make(
+                    remove_unneeded, self._spec.storage_url, self._spec.attempt, limit_s=STALL_S
+                )
             except OSError as error:  # also a timeout
-                stuck.append(f"frozen files that no checkpoint needs were not removed: {str(error) or 'storage did not respond in time'}")
+                stuck.append(
+                    "frozen files that no checkpoint needs were not removed: "
+                    f"{str(error) or 'storage did not respond in time'}"
+                )
         return CheckpointsPruned(tuple(gone), tuple(stuck))
 
     async def corrupt_newest(self, damaged: Collection[str]) -> str:
-        """Run the drill: damage the newest intact checkpoint, then read it back. Raises ValueError if there is none, or it is pinned."""
+        """Run the drill: damage the newest intact checkpoint, then read it back.
+
+        Raises ValueError if there is none, or it is pinned.
+        """
         found = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
-        newest = next((c for c in found if c.record is not None and c.url not in damaged and c.url not in self._drilled), None)
+        newest = next(
+            (
+                c
+                for c in found
+                if c.record is not None and c.url not in damaged and c.url not in self._drilled
+            ),
+            None,
+        )
         if newest is None or newest.record is None:
             raise ValueError("there is no intact checkpoint to damage. Wait for the next one")
         self._drilled.add(newest.url)
@@ -169,10 +208,15 @@ class CheckpointTasks:
             self._drilled.discard(newest.url)
             raise
         self.start(VerifyCheckpoint(newest.url, drilled=True))
-        return f"step {newest.step}: {done}. The event StateUnusable follows when KeepStep notices. A restart uses the previous checkpoint"
+        return (
+            f"step {newest.step}: {done}. The event StateUnusable follows when KeepStep notices. "
+            "A restart uses the previous checkpoint"
+        )
 
 
-async def read_back_checkpoint(url: str, readers: Sequence[ShareVerifier], calls: BoundedExecutor) -> CheckpointProblem | None:
+async def read_back_checkpoint(
+    url: str, readers: Sequence[ShareVerifier], calls: BoundedExecutor
+) -> CheckpointProblem | None:
     """Verify a checkpoint in storage: each node reads back the files that it has written.
 
     Return None if every byte was read and is correct, else the worst problem. ``readers``: the
@@ -193,7 +237,9 @@ async def read_back_checkpoint(url: str, readers: Sequence[ShareVerifier], calls
     if problems:
         return min(problems, key=lambda problem: problem.why is not RestoreRejection.DAMAGED)
     for share, answer in zip(shares.values(), answers, strict=True):
-        if answer is not None and (problem := await calls.make(verify_checkpoint, url, share, limit_s=_limit_s(share))):
+        if answer is not None and (
+            problem := await calls.make(verify_checkpoint, url, share, limit_s=_limit_s(share))
+        ):
             return problem
     return None
 

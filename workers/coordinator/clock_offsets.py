@@ -1,6 +1,7 @@
-"""PURE: converts times from an agent's clock to the coordinator's. Clocks of hosts may differ by minutes.
+"""PURE: converts times from an agent's clock to the coordinator's.
 
-Small differences are ignored, so times stay exact on one host or with synchronized clocks.
+Clocks of hosts may differ by minutes. Small differences are ignored, so times stay exact on one
+host or with synchronized clocks.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ _TIMES = tuple(f.name for f in fields(RankReport) if f.name.endswith("_at"))
 
 @dataclass
 class ClockOffset:
-    """Seconds that a node's clock is behind ours. The smallest difference seen has the least message delay."""
+    """Seconds that a node's clock is behind ours.
+
+    The smallest difference seen has the least message delay.
+    """
 
     smallest: float | None = None
 

@@ -1,7 +1,8 @@
-"""PURE: the coordinator without Ray, tasks and clocks. It takes over, decides, says what to save and who gets an order, and reports.
+"""PURE: the coordinator without Ray, tasks and clocks.
 
-The state grows with the nodes, so only a few agents keep it. All others learn its stamp with each order that follows from it. So a
-successor notices if the keepers of the newest state are gone.
+It takes over, decides, says what to save and who gets an order, and reports. The state grows with
+the nodes, so only a few agents keep it. All others learn its stamp with each order that follows
+from it. So a successor notices if the keepers of the newest state are gone.
 """
 
 from __future__ import annotations
@@ -12,12 +13,27 @@ from dataclasses import replace
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
 from workers.contract.group_spec import GroupSpec, RestartPolicy
-from workers.contract.messages import STATE_LOST, TERM_NUMBERS, Grant, GroupPhase, GroupReport, Outcome, StaleServer
+from workers.contract.messages import (
+    STATE_LOST,
+    TERM_NUMBERS,
+    Grant,
+    GroupPhase,
+    GroupReport,
+    Outcome,
+    StaleServer,
+)
 from workers.policy.accounting import build_timesheet
 from workers.policy.checkpoints.schedule import sum_save_progress
 from workers.policy.diagnosis.counted_steps import job_step, resumed_step
 from workers.policy.membership.active_nodes import build_node_report
-from workers.policy.model.actions import AllowRestore, ChangeActiveNodes, CoordinatorAction, LaunchGeneration, RestartRank, StopRanks
+from workers.policy.model.actions import (
+    AllowRestore,
+    ChangeActiveNodes,
+    CoordinatorAction,
+    LaunchGeneration,
+    RestartRank,
+    StopRanks,
+)
 from workers.policy.model.group import Group, GroupDecision, new_group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
@@ -39,9 +55,15 @@ FollowsState = (
 )  # the state is saved before these orders, or with them
 
 
-def _find_newest_state(found: Collection[FollowResponse], keepers: int) -> tuple[SavedGroup | None, bool]:
+def _find_newest_state(
+    found: Collection[FollowResponse], keepers: int
+) -> tuple[SavedGroup | None, bool]:
     """Return the newest state, and whether an order may have followed from a newer one."""
-    kept = max((one.state for one in found if one.state is not None), key=lambda state: state.stamp, default=None)
+    kept = max(
+        (one.state for one in found if one.state is not None),
+        key=lambda state: state.stamp,
+        default=None,
+    )
     # A spare gets no stamps, so it cannot tell whether it is still a keeper.
     if kept and len(kept.group.members) > keepers:
         witnesses = {one.status.index for one in found if one.stamp > (0, 0)}
@@ -50,11 +72,18 @@ def _find_newest_state(found: Collection[FollowResponse], keepers: int) -> tuple
     return kept, any(one.stamp > (kept.stamp if kept else (0, 0)) for one in found)
 
 
-def takeover_timeout_s(found: Collection[FollowResponse], missing: Collection[int], ending: bool, keepers: int = KEEPERS) -> float:
+def takeover_timeout_s(
+    found: Collection[FollowResponse],
+    missing: Collection[int],
+    ending: bool,
+    keepers: int = KEEPERS,
+) -> float:
     """Return how many seconds a takeover waits for the ``missing`` agents."""
     kept, outdated = _find_newest_state(found, keepers)
     # A silent node that is not in the saved lineup may have replaced one, and know a newer state.
-    complete = kept is not None and not outdated and set(missing) <= set(kept.group.spec.active_indexes)
+    complete = (
+        kept is not None and not outdated and set(missing) <= set(kept.group.spec.active_indexes)
+    )
     return TAKE_OVER_S if complete or ending else FIND_S
 
 
@@ -74,7 +103,10 @@ def _strip_for_saving(group: Group) -> Group:
 
 
 class CoordinatorCore:
-    """``term``: 0 until it has taken over. ``sequence`` counts the states to save, ``version`` all changes."""
+    """``term``: 0 until it has taken over.
+
+    ``sequence`` counts the states to save, ``version`` all changes.
+    """
 
     def __init__(self, spec: GroupSpec, fence: int, now: float, keepers: int = KEEPERS) -> None:
         self.group = replace(new_group(spec, now), fence=fence)
@@ -93,8 +125,11 @@ class CoordinatorCore:
         self._ranks_reported: tuple[tuple[GroupPhase, int] | None, float] = None, now
 
     def take_over(self, found: Collection[FollowResponse], now: float) -> float:
-        """Continue from the newest state, with a higher term. Return the time to which the clock must advance: deadlines in that state
-        use the clock of the previous coordinator."""
+        """Continue from the newest state, with a higher term.
+
+        Return the time to which the clock must advance: deadlines in that state
+        use the clock of the previous coordinator.
+        """
         kept, outdated = _find_newest_state(found, self._most_keepers)
         self._takeover_generation = kept.group.generation.number if kept else None
         known = max((term for one in found for term in (one.term, one.stamp[0])), default=0)
@@ -108,14 +143,18 @@ class CoordinatorCore:
             group = group.with_generation(number=newest).with_result(is_outdated=True)
             group = group.close(now, Outcome.LOST, Reason.NODE_LOST, STATE_LOST)
         elif kept is not None:
-            group = group.with_event(now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over")
+            group = group.with_event(
+                now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over"
+            )
         self.group = group
         return now
 
     def decide(self, seen: GroupObservation, now: float) -> tuple[GroupDecision, bool]:
         """Return the decision, and whether its state must be saved."""
         before = self.group
-        decision = decide_group(before, replace(seen, end=self.end_request, grant=self.grant, fence=self._fence), now)
+        decision = decide_group(
+            before, replace(seen, end=self.end_request, grant=self.grant, fence=self._fence), now
+        )
         group = self.group = decision.group
         self.version += group != before
         keepers = self._choose_keepers((*seen.agents, *seen.others))
@@ -123,7 +162,8 @@ class CoordinatorCore:
         if (
             saved is not None
             and keepers == self.keepers
-            and group.time_account.until // TIME_ACCOUNT_S == saved.time_account.until // TIME_ACCOUNT_S
+            and group.time_account.until // TIME_ACCOUNT_S
+            == saved.time_account.until // TIME_ACCOUNT_S
             and _with_progress_of(saved, _strip_for_saving(group)) == saved
         ):
             return decision, False
@@ -133,12 +173,24 @@ class CoordinatorCore:
         return decision, True
 
     def _choose_keepers(self, seen: tuple[AgentObservation, ...]) -> dict[int, str | None]:
-        """Take one responding agent from each stretch of the members, so that the keepers rarely share a rack."""
-        responding = {a.index: a.status.incarnation for a in seen if a.status and a.missing_since is None and not a.node_lost}
+        """Take one responding agent from each stretch of the members, so that the keepers rarely
+        share a rack.
+        """
+        responding = {
+            a.index: a.status.incarnation
+            for a in seen
+            if a.status and a.missing_since is None and not a.node_lost
+        }
         members = [place.index for place in self.group.members]
         count = min(self._most_keepers, len(members))
-        stretches = (members[n * len(members) // count : (n + 1) * len(members) // count] for n in range(count))
-        chosen = (next((index for index in stretch if index in responding), stretch[0]) for stretch in stretches)
+        stretches = (
+            members[n * len(members) // count : (n + 1) * len(members) // count]
+            for n in range(count)
+        )
+        chosen = (
+            next((index for index in stretch if index in responding), stretch[0])
+            for stretch in stretches
+        )
         return {index: responding.get(index) for index in chosen}
 
     def saved(self, now: float) -> SavedGroup:
@@ -150,42 +202,69 @@ class CoordinatorCore:
         if isinstance(action, RestartRank):
             return (spec.active_indexes[action.rank // spec.resources.processes_per_node],)
         if isinstance(action, ChangeActiveNodes):
-            return tuple(place.index for place in self.group.members if place not in self.group.membership.bystanders)
+            return tuple(
+                place.index
+                for place in self.group.members
+                if place not in self.group.membership.bystanders
+            )
         return spec.active_indexes
 
     def carries_state(self, recipients: Collection[int]) -> bool:
-        """Return whether the state travels with an order. If not, a keeper must have it first, and the order carries only its stamp."""
+        """Return whether the state travels with an order.
+
+        If not, a keeper must have it first, and the order carries only its stamp.
+        """
         return all(index in self.keepers for index in recipients)
 
     # for the server
 
     def follow_server(self, fence: int | None) -> bool:
-        """Return whether a new server leads. Raises StaleServer if its lease has expired. ``fence``: None for read access."""
+        """Return whether a new server leads.
+
+        Raises StaleServer if its lease has expired. ``fence``: None for read access.
+        """
         newest = max(self._fence, self.group.fence)
         if fence is None or fence == newest:
             return False
         if fence < newest:
-            raise StaleServer(f"the lease {fence} of this server has expired; the server with lease {newest} leads now")
+            raise StaleServer(
+                f"the lease {fence} of this server has expired; "
+                f"the server with lease {newest} leads now"
+            )
         self._fence = fence
         return True
 
     def revise(self, revision: int, restart: RestartPolicy, now: float) -> bool:
-        """Take changed budgets. Return False if they are outdated, or if the takeover would overwrite them."""
+        """Take changed budgets.
+
+        Return False if they are outdated, or if the takeover would overwrite them.
+        """
         if not self.term or revision < self.group.spec.revision:
             return False
         if revision > self.group.spec.revision:
-            self.group = self.group.with_event(now, EventReason.SPEC_CHANGED, "the running attempt has received the change")
+            self.group = self.group.with_event(
+                now, EventReason.SPEC_CHANGED, "the running attempt has received the change"
+            )
             self.version += 1
         self.revision = revision
-        self.group = replace(self.group, spec=replace(self.group.spec, restart=restart, revision=revision))
+        self.group = replace(
+            self.group, spec=replace(self.group.spec, restart=restart, revision=revision)
+        )
         return True
 
     def end(self, grace_s: float, save: bool, now: float, will_resume: bool = False) -> None:
         known = self.end_request or self.group.end
-        self.end_request = known.asked_again(grace_s, save, will_resume) if known else EndRequest(now, grace_s, save, will_resume)
+        self.end_request = (
+            known.asked_again(grace_s, save, will_resume)
+            if known
+            else EndRequest(now, grace_s, save, will_resume)
+        )
 
     def _reports_ranks(self, phase: GroupPhase, now: float) -> bool:
-        """Return whether the server should get the ranks again. It gets those of a large job when the phase changes, and else seldom."""
+        """Return whether the server should get the ranks again.
+
+        It gets those of a large job when the phase changes, and else seldom.
+        """
         interval_s = self.group.spec.processes / RANKS_PER_SECOND
         if interval_s <= 1 or phase is GroupPhase.ENDED:
             return True
@@ -197,14 +276,22 @@ class CoordinatorCore:
         return True
 
     def report(self, seen: GroupObservation, now: float, stored: bool = False) -> GroupReport:
-        """``stored``: the caller stores the report, and keeps the ranks that it has if there are none."""
+        """``stored``: the caller stores the report, and keeps the ranks that it has if there are
+        none.
+        """
         group = self.group
         phase, message = describe_phase(group)
         ranks = list_rank_reports(group, seen)
         steps = [job_step(r, group.protection.starts.counts_from_zero) for r in ranks]
         restore = group.restore
-        is_restored = restore is not None and (group.progress.reports_steps or restore.source != Source.NONE)
-        listed = (*(ranks or group.ranks), *group.serving) if not stored or self._reports_ranks(phase, now) else ()
+        is_restored = restore is not None and (
+            group.progress.reports_steps or restore.source != Source.NONE
+        )
+        listed = (
+            (*(ranks or group.ranks), *group.serving)
+            if not stored or self._reports_ranks(phase, now)
+            else ()
+        )
         if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
             listed = tuple(replace(r, tail="") if r.tail else r for r in listed)
         statuses = [agent.status for agent in (*seen.agents[-1:], *seen.agents[:1]) if agent.status]

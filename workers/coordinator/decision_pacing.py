@@ -26,13 +26,20 @@ class DecisionPacer:
             self._timer = asyncio.get_running_loop().call_at(self._routine_at, self.woken.set)
 
     async def next_turn(self, cost_s: float, limit_s: float | None) -> None:
-        """Return when the next decision is due, or after ``limit_s``. ``cost_s``: the CPU time of the last one."""
+        """Return when the next decision is due, or after ``limit_s``.
+
+        ``cost_s``: the CPU time of the last one.
+        """
         rest_s = min(BEFORE_CHANGES * cost_s, LONGEST_REST_S) if cost_s > FREE_S else 0.0
-        self._routine_at = asyncio.get_running_loop().time() + min(BEFORE_HEARTBEATS * cost_s, LONGEST_REST_S)
+        self._routine_at = asyncio.get_running_loop().time() + min(
+            BEFORE_HEARTBEATS * cost_s, LONGEST_REST_S
+        )
         if rest_s:
             await asyncio.sleep(rest_s)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.woken.wait(), None if limit_s is None else max(0.0, limit_s - rest_s))
+            await asyncio.wait_for(
+                self.woken.wait(), None if limit_s is None else max(0.0, limit_s - rest_s)
+            )
         self.woken.clear()
         if self._timer is not None:
             self._timer.cancel()

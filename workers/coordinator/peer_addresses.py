@@ -1,4 +1,6 @@
-"""PURE: gives each node's launch order the ports that it needs: of its neighbors, its parity group, and its place in the rounds' tree."""
+"""PURE: gives each node's launch order the ports that it needs: of its neighbors, its parity group,
+and its place in the rounds' tree.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +14,13 @@ from workers.policy.membership.parity_groups import covered_members
 from workers.replication.round_rules import children_of, parent_of
 
 
-def build_launch_orders(order: LaunchOrder, spec: GroupSpec, ports: Sequence[PeerAddress]) -> list[LaunchOrder]:
-    """Return an order for each node of the lineup. ``ports``: theirs. Raises ValueError if one is missing."""
+def build_launch_orders(
+    order: LaunchOrder, spec: GroupSpec, ports: Sequence[PeerAddress]
+) -> list[LaunchOrder]:
+    """Return an order for each node of the lineup.
+
+    ``ports``: theirs. Raises ValueError if one is missing.
+    """
     count = len(spec.nodes)
     if count == 1:
         return [order]
@@ -23,7 +30,10 @@ def build_launch_orders(order: LaunchOrder, spec: GroupSpec, ports: Sequence[Pee
     return [
         replace(
             order,
-            neighbors=tuple(ports[spec.positions[spec.neighbor(spec.active_indexes[at], side)]] for side in (1, -1)),
+            neighbors=tuple(
+                ports[spec.positions[spec.neighbor(spec.active_indexes[at], side)]]
+                for side in (1, -1)
+            ),
             parity_group=group,
             parent=ports[parent_of(at)] if at else None,
             children=tuple(ports[child] for child in children_of(at, count)),

@@ -1,6 +1,7 @@
-"""The slow part of becoming an agent or a coordinator. A node's worker template imports this, or else each new worker of Ray.
+"""The slow part of becoming an agent or a coordinator.
 
-All forks of a template share what these imports compute. So keep ids, keys and the state of the node out of module variables.
+A node's worker template imports this, or else each new worker of Ray. All forks of a template share
+what these imports compute. So keep ids, keys and the state of the node out of module variables.
 """
 
 import argparse  # noqa: F401
@@ -16,7 +17,9 @@ import workers.coordinator.actor  # noqa: F401
 
 
 def renew() -> None:
-    """In a new fork of the template, read fsspec's files again, because they may have a newer login."""
+    """In a new fork of the template, read fsspec's files again, because they may have a newer
+    login.
+    """
     config.conf.clear()
     config.set_conf_files(config.conf_dir, config.conf)
     config.set_conf_env(config.conf)

@@ -1,4 +1,6 @@
-"""Tells a coordinator which of its nodes shut down, and tells those nodes when the group has ended."""
+"""Tells a coordinator which of its nodes shut down, and tells those nodes when the group
+has ended.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +42,19 @@ class ShutdownWatch:
             _log.warning("Ray does not say which nodes shut down: %r", error)
             return
         now = self._clock.now()
-        new = {node_id: NodeShutdown(now, now + left_s, node_id == self._head) for node_id, left_s in notices.items()}
-        self.found = {node_id: self.found.get(node_id, shutdown) for node_id, shutdown in new.items()}
+        new = {
+            node_id: NodeShutdown(now, now + left_s, node_id == self._head)
+            for node_id, left_s in notices.items()
+        }
+        self.found = {
+            node_id: self.found.get(node_id, shutdown) for node_id, shutdown in new.items()
+        }
 
     async def confirm_end(self, group: Group, report: GroupReport) -> bool:
-        """Let the nodes go, and return whether that worked. The report goes to storage first, because the head may stop too."""
+        """Let the nodes go, and return whether that worked.
+
+        The report goes to storage first, because the head may stop too.
+        """
         try:
             await self._calls.make(_store_report, group, report, limit_s=WRITE_S)
         except Exception as error:  # the next attempt finds the checkpoint anyway
@@ -55,7 +65,9 @@ class ShutdownWatch:
             and (group.may_hold_state or group.spec.inherits is None)
         )
         try:
-            await self._calls.make(connected_notices().confirm_end, group.spec.key, is_saved, limit_s=TIMEOUT_S)
+            await self._calls.make(
+                connected_notices().confirm_end, group.spec.key, is_saved, limit_s=TIMEOUT_S
+            )
         except Exception as error:
             _log.warning("Ray did not accept the end of this group: %r", error)
             return False

@@ -1,9 +1,11 @@
 """Tell whether a process is working, and what its threads wait for in the kernel.
 
-A thread that waits for a lock of its own process, without a time limit, depends on another thread. One that sleeps or waits for the network
-does not. This module only reads /proc. If something cannot be read, we report it as unknown, never as idle.
+A thread that waits for a lock of its own process, without a time limit, depends on another thread.
+One that sleeps or waits for the network does not. This module only reads /proc. If something cannot
+be read, we report it as unknown, never as idle.
 
-Sources: proc(5) for ``syscall``, ``schedstat`` and ``io``; the kernel's system call tables for the numbers.
+Sources: proc(5) for ``syscall``, ``schedstat`` and ``io``; the kernel's system call tables for the
+numbers.
 """
 
 from __future__ import annotations
@@ -31,7 +33,37 @@ _CALLS = {
     # access, faccessat, getdents, getdents64 fsync, fdatasync, sync, syncfs, msync, ftruncate,
     # fallocate, rename, renameat2, unlink, unlinkat, mkdir, mkdirat
     KernelWait.FILE: (
-        (73, 72, 2, 257, 437, 3, 4, 5, 6, 262, 332, 137, 21, 269, 78, 217, 74, 75, 162, 306, 26, 77, 285, 82, 316, 87, 263, 83, 258),
+        (
+            73,
+            72,
+            2,
+            257,
+            437,
+            3,
+            4,
+            5,
+            6,
+            262,
+            332,
+            137,
+            21,
+            269,
+            78,
+            217,
+            74,
+            75,
+            162,
+            306,
+            26,
+            77,
+            285,
+            82,
+            316,
+            87,
+            263,
+            83,
+            258,
+        ),
         (32, 25, 56, 437, 57, 80, 79, 291, 43, 48, 61, 82, 83, 81, 267, 227, 46, 47, 276, 35, 34),
     ),
     KernelWait.SIGNAL: ((34, 130), (133,)),  # pause, rt_sigsuspend
@@ -49,7 +81,11 @@ _PPOLL = (271, 73)[_ARM]
 
 @dataclass(frozen=True)
 class ProcessCounters:
-    """Counters of one process. ``threads``: thread id -> (nanoseconds running, nanoseconds queued for a processor, times scheduled)."""
+    """Counters of one process.
+
+    ``threads``: thread id -> (nanoseconds running, nanoseconds queued for a processor, times
+    scheduled).
+    """
 
     at: float  # monotonic seconds
     threads: dict[int, tuple[int, int, int]]
@@ -60,64 +96,103 @@ class ProcessCounters:
 def read_counters(pid: int, at: float) -> ProcessCounters | None:
     """Return the counters of a process; None if it is gone or they cannot be read."""
     try:
-        threads = {int(tid): _thread_times(pid, int(tid)) for tid in os.listdir(f"/proc/{pid}/task")}
+        threads = {
+            int(tid): _thread_times(pid, int(tid)) for tid in os.listdir(f"/proc/{pid}/task")
+        }
         with open(f"/proc/{pid}/io") as file:
-            io_bytes = sum(int(line.split()[1]) for line in file if not line.startswith(("sysc", "cancelled")))
+            io_bytes = sum(
+                int(line.split()[1]) for line in file if not line.startswith(("sysc", "cancelled"))
+            )
         return ProcessCounters(at, threads, io_bytes, _machine_traffic_kb())
     except (OSError, ValueError):
         return None
 
 
-def was_busy(pid: int, before: ProcessCounters | None, after: ProcessCounters | None) -> bool | None:
-    """Return whether the process ran, waited for a processor, or moved data between two readings. None if unknown."""
+def was_busy(
+    pid: int, before: ProcessCounters | None, after: ProcessCounters | None
+) -> bool | None:
+    """Return whether the process ran, waited for a processor, or moved data between two readings.
+
+    None if unknown.
+    """
     if before is None or after is None:
         return None
     seconds = after.at - before.at
     polls = POLLS_PER_S * seconds
-    used = sum(_cpu_demand(before.threads.get(tid, (0, 0, 0)), now, 0 if tid == pid else polls) for tid, now in after.threads.items())
+    used = sum(
+        _cpu_demand(before.threads.get(tid, (0, 0, 0)), now, 0 if tid == pid else polls)
+        for tid, now in after.threads.items()
+    )
     return used > BUSY_SHARE * 1e9 * seconds or after.io_bytes - before.io_bytes > BUSY_BYTES
 
 
 def _cpu_demand(before: tuple[int, int, int], now: tuple[int, int, int], polls: float) -> int:
-    """Return the nanoseconds that a thread ran or would have run. Time in the queue counts only for a thread with real work.
+    """Return the nanoseconds that a thread ran or would have run.
 
-    Up to ``polls`` brief runs count as nothing. Their cost adds up on a slow machine, or with many threads, but they are not work."""
+    Time in the queue counts only for a thread with real work. Up to ``polls`` brief runs count as
+    nothing. Their cost adds up on a slow machine, or with many threads, but they are not work.
+    """
     on, queued, times = (b - a for a, b in zip(before, now, strict=True))
     if on > SLICE_NS * times:
         return on + queued
     return on if times > polls else 0
 
 
-def classify_wait(pid: int, tid: int, before: ProcessCounters | None, after: ProcessCounters | None) -> KernelWait:
-    """Return what a thread has been waiting for ever since ``before``. A thread that ran in between, however briefly, is not stuck."""
+def classify_wait(
+    pid: int, tid: int, before: ProcessCounters | None, after: ProcessCounters | None
+) -> KernelWait:
+    """Return what a thread has been waiting for ever since ``before``.
+
+    A thread that ran in between, however briefly, is not stuck.
+    """
     if before is None or after is None or tid not in before.threads:
         return KernelWait.UNKNOWN
     if before.threads[tid] != after.threads.get(tid):
         return KernelWait.SOMETHING
     kind = _kernel_wait(pid, tid)
-    return KernelWait.SOMETHING if kind is KernelWait.FILE and machine_was_busy(before, after) else kind
+    return (
+        KernelWait.SOMETHING
+        if kind is KernelWait.FILE and machine_was_busy(before, after)
+        else kind
+    )
 
 
 def machine_was_busy(before: ProcessCounters | None, after: ProcessCounters | None) -> bool:
     """Return whether disks or network may have moved data between two readings."""
-    return not (before and after) or after.machine_traffic_kb - before.machine_traffic_kb > MACHINE_KB_PER_S * (after.at - before.at)
+    return not (
+        before and after
+    ) or after.machine_traffic_kb - before.machine_traffic_kb > MACHINE_KB_PER_S * (
+        after.at - before.at
+    )
 
 
 def waits_for_work(pid: int, tid: int) -> bool:
-    """Return whether the thread waits for another thread. One that sleeps, does I/O or waits with a time limit, as timers do, does not."""
+    """Return whether the thread waits for another thread.
+
+    One that sleeps, does I/O or waits with a time limit, as timers do, does not.
+    """
     return _kernel_wait(pid, tid) is KernelWait.LOCK
 
 
 def waits_for_process(tid: int) -> bool:
-    """Return whether the thread waits for another process, such as a command that it has started."""
+    """Return whether the thread waits for another process, such as a command that it has
+    started.
+    """
     return _kernel_wait(tid, tid) is KernelWait.PROCESS
 
 
 def waits_for_native_thread(pid: int, libraries: Sequence[str]) -> bool:
-    """Return whether the main thread waits for another thread, even with a time limit, and one of ``libraries`` is loaded."""
+    """Return whether the main thread waits for another thread, even with a time limit, and one of
+    ``libraries`` is loaded.
+    """
     try:
-        with open(f"/proc/{pid}/syscall") as call, open(f"/proc/{pid}/maps", errors="replace") as maps:
-            return call.read().startswith(f"{_FUTEX} ") and any(library in line for line in maps for library in libraries)
+        with (
+            open(f"/proc/{pid}/syscall") as call,
+            open(f"/proc/{pid}/maps", errors="replace") as maps,
+        ):
+            return call.read().startswith(f"{_FUTEX} ") and any(
+                library in line for line in maps for library in libraries
+            )
     except OSError:
         return False
 
@@ -148,18 +223,30 @@ def _futex(operation: int, has_limit: bool) -> KernelWait:
 
 
 def _descriptor(pid: int, number: int) -> KernelWait:
-    """Judge by the name of the open file only, because its file system may be the one that hangs."""
+    """Judge by the name of the open file only, because its file system may be the one
+    that hangs.
+    """
     target = os.readlink(f"/proc/{pid}/fd/{number}")
     if target.startswith("pipe:"):
         return KernelWait.PROCESS
-    return KernelWait.SOMETHING if target.startswith(("socket:", "anon_inode:", "/dev/")) else KernelWait.FILE
+    return (
+        KernelWait.SOMETHING
+        if target.startswith(("socket:", "anon_inode:", "/dev/"))
+        else KernelWait.FILE
+    )
 
 
 def _machine_traffic_kb() -> int:
     with open("/proc/vmstat") as file:
-        disks = sum(int(line.split()[1]) for line in file if line.startswith(("pgpgin ", "pgpgout ")))
+        disks = sum(
+            int(line.split()[1]) for line in file if line.startswith(("pgpgin ", "pgpgout "))
+        )
     with open("/proc/net/dev") as file:
-        cards = [line.partition(":")[2].split() for line in file if ":" in line and not line.lstrip().startswith("lo:")]
+        cards = [
+            line.partition(":")[2].split()
+            for line in file
+            if ":" in line and not line.lstrip().startswith("lo:")
+        ]
     return disks + sum(int(card[0]) + int(card[8]) for card in cards) // 1024
 
 

@@ -1,8 +1,10 @@
-"""Track when a rank last showed progress. Ages use this machine's monotonic clock, so a changed wall clock cannot make a rank look dead.
+"""Track when a rank last showed progress.
 
-Scripts that use KeepStep report steps and phases. Between those, their batches and the output of their training thread show progress. For
-other scripts, log output and CPU time can count instead, if the job asks for it. The out-of-memory counters are kept here too, because they
-must also be read while the rank runs.
+Ages use this machine's monotonic clock, so a changed wall clock cannot make a rank look dead.
+Scripts that use KeepStep report steps and phases. Between those, their batches and the output of
+their training thread show progress. For other scripts, log output and CPU time can count instead,
+if the job asks for it. The out-of-memory counters are kept here too, because they must also be read
+while the rank runs.
 """
 
 from __future__ import annotations
@@ -41,9 +43,15 @@ class OutputWatch:
     _printed_at: float = -math.inf
 
     def progress_at(self, thread: int, printed: object, now: float) -> float:
-        """Return when ``thread`` last showed progress, or -inf. ``printed`` changes whenever the rank's log grows."""
+        """Return when ``thread`` last showed progress, or -inf.
+
+        ``printed`` changes whenever the rank's log grows.
+        """
         try:
-            own, everyone = _read_written_bytes(f"/proc/{thread}/task/{thread}/io"), _read_written_bytes(f"/proc/{thread}/io")
+            own, everyone = (
+                _read_written_bytes(f"/proc/{thread}/task/{thread}/io"),
+                _read_written_bytes(f"/proc/{thread}/io"),
+            )
         except (OSError, ValueError):  # the thread has ended, or this kernel does not count
             return -math.inf
         last = self._last
@@ -55,10 +63,16 @@ class OutputWatch:
             self._printed_at = now
         if own - own_before >= LARGE_BYTES:
             return now
-        child_printed = printed != printed_before and everyone == everyone_before and waits_for_process(thread)
+        child_printed = (
+            printed != printed_before and everyone == everyone_before and waits_for_process(thread)
+        )
         if own != own_before or child_printed:
             self._wrote_at = now
-        return min(self._wrote_at, self._printed_at) if abs(self._wrote_at - self._printed_at) <= SAME_WRITE_S else -math.inf
+        return (
+            min(self._wrote_at, self._printed_at)
+            if abs(self._wrote_at - self._printed_at) <= SAME_WRITE_S
+            else -math.inf
+        )
 
     def pause(self) -> None:
         """Forget the last sample, because none are taken for a while."""
@@ -72,7 +86,10 @@ def _read_written_bytes(path: str) -> int:
 
 @dataclass
 class LivenessTracker:
-    """``shown`` is the last progress that the rank reported, ``printed`` the size of its output. Only changes matter."""
+    """``shown`` is the last progress that the rank reported, ``printed`` the size of its output.
+
+    Only changes matter.
+    """
 
     shown: object = None
     shown_at: float = field(default_factory=time.monotonic)
@@ -108,7 +125,9 @@ class LivenessTracker:
         if self.silent_s < WATCH_OUTPUT_S:
             self._output.pause()
         else:
-            self.progress_at = max(self.progress_at, self._output.progress_at(self.thread or pid, printed, now))
+            self.progress_at = max(
+                self.progress_at, self._output.progress_at(self.thread or pid, printed, now)
+            )
         if not activity:
             return
         if printed != self.printed:

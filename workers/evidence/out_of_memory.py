@@ -1,7 +1,9 @@
-"""Detect out-of-memory kills through the kernel's counters for a rank's cgroup and for the whole machine.
+"""Detect out-of-memory kills through the kernel's counters for a rank's cgroup and for the whole
+machine.
 
-We read the counters while the rank runs and compare them after it ends, so earlier kills never count. The cgroup's counter is proof. The
-machine's counter includes all kills, so it is weaker evidence, and the message says so.
+We read the counters while the rank runs and compare them after it ends, so earlier kills never
+count. The cgroup's counter is proof. The machine's counter includes all kills, so it is weaker
+evidence, and the message says so.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ _NO_LIMIT = 1 << 60  # cgroup v1 reports "no limit" as a very large number
 
 @dataclass(frozen=True)
 class MemoryWatch:
-    """Kill counters taken while the rank ran. ``folder``: its memory cgroup, None if it has no visible one."""
+    """Kill counters taken while the rank ran.
+
+    ``folder``: its memory cgroup, None if it has no visible one.
+    """
 
     folder: Path | None
     kills: int
@@ -31,7 +36,10 @@ class MemoryWatch:
 
 
 def watch_memory(pid: int, earlier: MemoryWatch | None) -> MemoryWatch | None:
-    """Return the counters of a running process. Keeps ``earlier`` while the process stays in its cgroup, and once it ends."""
+    """Return the counters of a running process.
+
+    Keeps ``earlier`` while the process stays in its cgroup, and once it ends.
+    """
     membership = _read_membership(pid)
     if earlier is not None and earlier.membership == membership:
         return earlier
@@ -51,7 +59,10 @@ def _read_membership(pid: int) -> bytes:
 
 
 def is_exiting(pid: int) -> bool:
-    """Return whether the process is gone or exiting. The kernel then shows it in the root cgroup instead of its own."""
+    """Return whether the process is gone or exiting.
+
+    The kernel then shows it in the root cgroup instead of its own.
+    """
     try:
         flags = read_process_stat(pid).flags
     except OSError:
@@ -60,13 +71,22 @@ def is_exiting(pid: int) -> bool:
 
 
 def find_oom_evidence(before: MemoryWatch | None) -> str | None:
-    """Return the evidence for an out-of-memory kill since ``before``, as part of a sentence; None if there was none."""
+    """Return the evidence for an out-of-memory kill since ``before``, as part of a sentence; None
+    if there was none.
+    """
     if before is None:
         return None
     if before.folder is not None and _kills(before.folder) > before.kills:
         limit = memory_limit(before.folder)
-        limit_text = f"its memory limit is {limit / 2**20:.0f} MiB" if limit is not None else "it has no memory limit"
-        return f"the kernel killed a process in its cgroup {before.folder} for lack of memory; {limit_text}"
+        limit_text = (
+            f"its memory limit is {limit / 2**20:.0f} MiB"
+            if limit is not None
+            else "it has no memory limit"
+        )
+        return (
+            f"the kernel killed a process in its cgroup {before.folder} for lack of memory; "
+            f"{limit_text}"
+        )
     if _machine_kills() > before.machine_kills:
         return "the kernel killed a process on this machine for lack of memory at that time"
     return None
@@ -84,7 +104,14 @@ def memory_limit(folder: Path) -> int | None:
 
 
 def _kills(folder: Path | None) -> int:
-    return 0 if folder is None else max(read_counter(folder / name, "oom_kill") for name in ("memory.events", "memory.oom_control"))
+    return (
+        0
+        if folder is None
+        else max(
+            read_counter(folder / name, "oom_kill")
+            for name in ("memory.events", "memory.oom_control")
+        )
+    )
 
 
 def _machine_kills() -> int:

@@ -1,4 +1,6 @@
-"""PURE: rules for the checkpoints that a script saves itself: which is the newest, and which looks half-written."""
+"""PURE: rules for the checkpoints that a script saves itself: which is the newest, and which looks
+half-written.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,10 @@ JITTER_NS = 50_000_000  # ranks that save at once finish in any order
 
 @dataclass(frozen=True)
 class ScriptCheckpoint:
-    """A file or a folder that matches ``restart.resume.when``. Names are those of ``ScriptFiles``."""
+    """A file or a folder that matches ``restart.resume.when``.
+
+    Names are those of ``ScriptFiles``.
+    """
 
     path: str  # as the pattern has matched it
     name: str  # where the script writes it
@@ -37,7 +42,9 @@ class ScriptCheckpoint:
 
     @property
     def fingerprint(self) -> str:
-        return hashlib.sha256(ascii((self.name, sorted(self.files.items()))).encode()).hexdigest()[:16]
+        return hashlib.sha256(ascii((self.name, sorted(self.files.items()))).encode()).hexdigest()[
+            :16
+        ]
 
     def split_logs(self, names: Collection[str]) -> ScriptCheckpoint:
         """Return it with these files as its logs, unless they are all that the script saves."""
@@ -53,12 +60,18 @@ class ScriptCheckpoint:
         return self.name == other.name and self.files.items() <= other.files.items()
 
     def list_rewritten(self, earlier: ScriptCheckpoint) -> list[str]:
-        return [file for file, facts in earlier.files.items() if self.files.get(file, facts) != facts]
+        return [
+            file for file, facts in earlier.files.items() if self.files.get(file, facts) != facts
+        ]
 
 
 def sort_newest_first(checkpoints: Iterable[ScriptCheckpoint]) -> list[ScriptCheckpoint]:
     """Sort by time, and then by the numbers in the name."""
-    return sorted(checkpoints, key=lambda one: (one.written_ns, [*map(int, re.findall(r"\d+", one.name))], one.name), reverse=True)
+    return sorted(
+        checkpoints,
+        key=lambda one: (one.written_ns, [*map(int, re.findall(r"\d+", one.name))], one.name),
+        reverse=True,
+    )
 
 
 def name_series(name: str) -> str:
@@ -66,14 +79,22 @@ def name_series(name: str) -> str:
     return re.sub(r"\d+", "", name)
 
 
-def find_gap(checkpoint: ScriptCheckpoint, older: Sequence[ScriptCheckpoint], unverified: Collection[str]) -> str | None:
-    """Return why it looks half-written beside the one before it. ``unverified``: its files that may be cut short."""
+def find_gap(
+    checkpoint: ScriptCheckpoint, older: Sequence[ScriptCheckpoint], unverified: Collection[str]
+) -> str | None:
+    """Return why it looks half-written beside the one before it.
+
+    ``unverified``: its files that may be cut short.
+    """
     series = name_series(checkpoint.name)
     before = next((one for one in older if one.bytes and name_series(one.name) == series), None)
     if before is None:
         return None
     if len(checkpoint.files) < len(before.files):
-        return f"it has only {len(checkpoint.files)} of the {len(before.files)} files of the one before"
+        return (
+            f"it has only {len(checkpoint.files)} of the {len(before.files)} files of the one "
+            "before"
+        )
     for file in before.files.keys() & unverified:
         size, written_ns = checkpoint.files[file]
         if size < before.files[file][0] and (size == 0 or written_ns == checkpoint.written_ns):
@@ -84,8 +105,13 @@ def find_gap(checkpoint: ScriptCheckpoint, older: Sequence[ScriptCheckpoint], un
 
 
 def _find_stale_file(folder: ScriptCheckpoint, before: ScriptCheckpoint) -> str | None:
-    """Return the next file that a save in place has not reached. ``before`` shows their order, but may be several saves older."""
-    old = {file: written_ns for file, (_, written_ns) in before.files.items() if file in folder.files}
+    """Return the next file that a save in place has not reached.
+
+    ``before`` shows their order, but may be several saves older.
+    """
+    old = {
+        file: written_ns for file, (_, written_ns) in before.files.items() if file in folder.files
+    }
     rewritten = folder.list_rewritten(before)
     if not rewritten:
         return None
@@ -93,4 +119,11 @@ def _find_stale_file(folder: ScriptCheckpoint, before: ScriptCheckpoint) -> str 
     restarted_ns = max(folder.files[file][1] for file in rewritten if old[file] == began_ns)
     oldest_ns = restarted_ns - (max(old.values()) - began_ns) - JITTER_NS
     expected = sorted((file for file in old if old[file] >= began_ns), key=lambda file: old[file])
-    return next((file for file in expected if folder.files[file] == before.files[file] or folder.files[file][1] < oldest_ns), None)
+    return next(
+        (
+            file
+            for file in expected
+            if folder.files[file] == before.files[file] or folder.files[file][1] < oldest_ns
+        ),
+        None,
+    )

@@ -1,4 +1,6 @@
-"""Follows the saves of a running script: notes when one is finished, and backs it up if the next may destroy it."""
+"""Follows the saves of a running script: notes when one is finished, and backs it up if the next
+may destroy it.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,10 @@ def _settles_s(checkpoint: ScriptCheckpoint) -> float:
 
 
 class CheckpointWatch:
-    """Follows the saves of one generation. ``sees_all``: this node sees what the other nodes write."""
+    """Follows the saves of one generation.
+
+    ``sees_all``: this node sees what the other nodes write.
+    """
 
     def __init__(
         self,
@@ -46,7 +51,9 @@ class CheckpointWatch:
         self.checkpoints = checkpoints
         self._keep_gb = keep_gb
         self._sees_all = sees_all
-        self.doubtful = choice.checkpoint.fingerprint if choice.checkpoint and choice.is_doubtful else None
+        self.doubtful = (
+            choice.checkpoint.fingerprint if choice.checkpoint and choice.is_doubtful else None
+        )
         self._seen: dict[str, ScriptCheckpoint] = {}  # the last whole version under each name
         self._seen_at = 0.0
         self._gap: str | None = None
@@ -80,7 +87,10 @@ class CheckpointWatch:
             open_files = self._list_open(newest, writing) if is_new else set()
             if open_files is None:
                 return
-            if newest.is_folder and (logs := self._logs.update(newest, open_files, now)) != own.record.logs:
+            if (
+                newest.is_folder
+                and (logs := self._logs.update(newest, open_files, now)) != own.record.logs
+            ):
                 own.save(replace(own.record, logs=logs))
             elif is_new:
                 self._follow_save(found, bool(open_files), now, tick)
@@ -98,7 +108,9 @@ class CheckpointWatch:
             names |= self._other_nodes.read(set(inodes))
         return {name.removeprefix(newest.name) for name in names} - newest.logs.keys()
 
-    def _follow_save(self, found: Sequence[ScriptCheckpoint], is_open: bool, now: float, tick: TickCallback) -> None:
+    def _follow_save(
+        self, found: Sequence[ScriptCheckpoint], is_open: bool, now: float, tick: TickCallback
+    ) -> None:
         newest = found[0]
         earlier = self._seen.get(found[0].name)
         if newest != self._newest:
@@ -109,18 +121,32 @@ class CheckpointWatch:
         names = {one.name for one in found if one.stored_at == one.name}
         needs_backup = len(names) == 1 or (earlier and newest.list_rewritten(earlier))
         if needs_backup and now - self._saving_since >= STALE_S:
-            text = f"KeepStep has no current copy of {self.checkpoints.when}, because it has been open or changing for {STALE_S:g} s"
-            self.checkpoints.say(f"{text}. Keep other files out of it, or save under a new name each time", EventReason.RECORD_INCOMPLETE)
+            text = (
+                f"KeepStep has no current copy of {self.checkpoints.when}, "
+                f"because it has been open or changing for {STALE_S:g} s"
+            )
+            self.checkpoints.say(
+                f"{text}. Keep other files out of it, or save under a new name each time",
+                EventReason.RECORD_INCOMPLETE,
+            )
         if is_open or not self._looks_finished(newest, found[1:], now, tick):
             return
         if needs_backup:
             self._back_up(newest, tick)
-        self._seen = {name: one for name, one in self._seen.items() if name in names} | {newest.name: newest}
+        self._seen = {name: one for name, one in self._seen.items() if name in names} | {
+            newest.name: newest
+        }
         self._seen_at = now
         self._saving_since = None
         self._gap = None
 
-    def _looks_finished(self, newest: ScriptCheckpoint, older: Sequence[ScriptCheckpoint], now: float, tick: TickCallback) -> bool:
+    def _looks_finished(
+        self,
+        newest: ScriptCheckpoint,
+        older: Sequence[ScriptCheckpoint],
+        now: float,
+        tick: TickCallback,
+    ) -> bool:
         problem, unverified = self.checkpoints.inspect(newest, tick)
         if problem or (unverified and self._other_nodes and now - self._changed_at < OTHER_NODES_S):
             return False
@@ -140,7 +166,10 @@ class CheckpointWatch:
             return
         obstacle = self._find_obstacle(newest)
         if obstacle:
-            text = f"KeepStep keeps no copy of {own.when}, because {obstacle}. Make sure that a save never replaces your only checkpoint"
+            text = (
+                f"KeepStep keeps no copy of {own.when}, because {obstacle}. "
+                "Make sure that a save never replaces your only checkpoint"
+            )
             own.say(text, EventReason.RECORD_INCOMPLETE)
             return
         own.back_up(own.files, newest, tick)
@@ -171,7 +200,9 @@ class LogFinder:
         self._logs = set(logs)
         self._samples: dict[str, _FileSample] = {}
 
-    def update(self, folder: ScriptCheckpoint, open_files: Collection[str], now: float) -> tuple[str, ...]:
+    def update(
+        self, folder: ScriptCheckpoint, open_files: Collection[str], now: float
+    ) -> tuple[str, ...]:
         """Return all logs so far, by what follows the folder's name. Raises OSError."""
         for file, facts in folder.all_files.items():
             old = self._samples.get(file) or _FileSample((0, 0), b"", now + LOG_S)
@@ -179,9 +210,14 @@ class LogFinder:
             has_grown = False
             if facts != old.facts:
                 tail = self._read_tail(folder.name + file, facts[0])
-                is_appended = tail is not None and self._read_tail(folder.name + file, old.facts[0]) == old.tail
+                is_appended = (
+                    tail is not None
+                    and self._read_tail(folder.name + file, old.facts[0]) == old.tail
+                )
                 has_grown = is_appended and facts[0] > old.facts[0] and b"\n" in (old.tail or b"")
-                new = self._samples[file] = _FileSample(facts, tail, old.counts_at if is_appended else now + REWRITTEN_LOG_S)
+                new = self._samples[file] = _FileSample(
+                    facts, tail, old.counts_at if is_appended else now + REWRITTEN_LOG_S
+                )
                 if not is_appended:
                     self._logs.discard(file)
             if new.tail is not None and now >= new.counts_at and (has_grown or file in open_files):

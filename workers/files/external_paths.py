@@ -1,4 +1,6 @@
-"""Finds the places outside its folder where a job may write: the absolute paths in its command, variables, script and configs."""
+"""Finds the places outside its folder where a job may write: the absolute paths in its command,
+variables, script and configs.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +21,14 @@ _KERNEL = tuple(f"{OUTSIDE}/{top}" for top in ("dev", "proc", "sys"))
 
 
 def find_named_places(files: ScriptFiles, texts: Iterable[str]) -> set[str]:
-    """Return the user's own files and folders that ``texts`` name, as in ``--out=/scratch/run``, or that a file named there names."""
+    """Return the user's own files and folders that ``texts`` name, as in ``--out=/scratch/run``, or
+    that a file named there names.
+    """
     work = files.home / "work"
     in_work = {".", *os.listdir(work)}
-    paths = [word.rpartition("=")[2].strip("'\"") for text in texts for word in (text, *text.split())]
+    paths = [
+        word.rpartition("=")[2].strip("'\"") for text in texts for word in (text, *text.split())
+    ]
     given = set(paths)
     start_ns = files.read_start_ns(OUTSIDE)
     places: set[str] = set()
@@ -31,14 +37,27 @@ def find_named_places(files: ScriptFiles, texts: Iterable[str]) -> set[str]:
         with contextlib.suppress(OSError, ValueError):
             name = files.resolve(work / path)
             info = files.stat(name) if name else None
-            if not name or not info or (is_below(name, OUTSIDE) and not _is_users(path, name, info)):
+            if (
+                not name
+                or not info
+                or (is_below(name, OUTSIDE) and not _is_users(path, name, info))
+            ):
                 continue
-            if is_below(name, OUTSIDE) and path.startswith("/") and (stat.S_ISDIR(info.st_mode) or info.st_ctime_ns > start_ns):
+            if (
+                is_below(name, OUTSIDE)
+                and path.startswith("/")
+                and (stat.S_ISDIR(info.st_mode) or info.st_ctime_ns > start_ns)
+            ):
                 places.add(name)
             # A file of the system would lead to ever more places.
             if is_below(name, OUTSIDE) and path not in given:
                 continue
-            if stat.S_ISREG(info.st_mode) and info.st_size <= MAX_TEXT_BYTES and name not in searched and len(searched) < MAX_TEXTS:
+            if (
+                stat.S_ISREG(info.st_mode)
+                and info.st_size <= MAX_TEXT_BYTES
+                and name not in searched
+                and len(searched) < MAX_TEXTS
+            ):
                 searched.add(name)
                 paths += _read_paths(files, name, in_work)
     return places

@@ -1,7 +1,9 @@
-"""The format of ``files/`` in an object store, which holds what a job's scripts wrote to ``work/`` and ``saved/`` on their nodes.
+"""The format of ``files/`` in an object store, which holds what a job's scripts wrote to ``work/``
+and ``saved/`` on their nodes.
 
-Each version of a file is an object of its own in ``files/data/``. Each node writes one index, ``files/<id>.json``, after the objects that
-it names. So nodes never overwrite each other, and an interrupted upload is never visible. The newest version of a path counts.
+Each version of a file is an object of its own in ``files/data/``. Each node writes one index,
+``files/<id>.json``, after the objects that it names. So nodes never overwrite each other, and an
+interrupted upload is never visible. The newest version of a path counts.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ NEVER = (0, -1)
 
 @dataclass(frozen=True)
 class FileVersion:
-    """A file, a link, or, with neither ``data`` nor ``link``, the fact that the path was deleted."""
+    """A file, a link, or, with neither ``data`` nor ``link``, the fact that the path was
+    deleted.
+    """
 
     generation: FileGeneration
     written_ns: int  # decides between nodes in one generation, as on a shared disk
@@ -50,7 +54,9 @@ class FileVersion:
 
 @dataclass
 class MirrorIndex:
-    """``unfinished``: paths whose newest content could not be copied in ``generation``, because a process was writing them."""
+    """``unfinished``: paths whose newest content could not be copied in ``generation``, because a
+    process was writing them.
+    """
 
     generation: FileGeneration = NEVER
     versions: dict[str, FileVersion] = field(default_factory=dict)
@@ -68,7 +74,9 @@ _ENTRY = rb"%b:\s*%b" % (STRING, FLAT_OBJECT)
 
 def files_folder(storage_url: str) -> RemoteFolder:
     folder = open_folder(storage_url).child(FOLDER)
-    assert isinstance(folder, RemoteFolder), "on a shared disk, scripts write to the job's folder itself"
+    assert isinstance(folder, RemoteFolder), (
+        "on a shared disk, scripts write to the job's folder itself"
+    )
     return folder
 
 
@@ -83,8 +91,13 @@ def read_indexes(files: RemoteFolder) -> list[MirrorIndex]:
     return indexes
 
 
-def scan_indexes(files: RemoteFolder, top: str, limit: int, budget: MemoryBudget) -> Iterator[MirrorIndex]:
-    """Yield only the versions whose paths begin with ``top``. ``limit``: bytes of all indexes together. Raises like ``read_indexes``."""
+def scan_indexes(
+    files: RemoteFolder, top: str, limit: int, budget: MemoryBudget
+) -> Iterator[MirrorIndex]:
+    """Yield only the versions whose paths begin with ``top``.
+
+    ``limit``: bytes of all indexes together. Raises like ``read_indexes``.
+    """
     for url, data in _read_texts(files, limit):
         index = MirrorIndex()
         try:
@@ -102,13 +115,24 @@ def _read_texts(files: RemoteFolder, limit: int) -> Iterator[tuple[str, bytes]]:
     left = limit
     for file in (file for file in files.files() if file.name.endswith(".json")):
         if file.size > left:
-            raise StateError(f"the lists in {files.url} exceed {limit >> 20} MiB; let the job write fewer files, or use `outputs`")
+            raise StateError(
+                f"the lists in {files.url} exceed {limit >> 20} MiB; "
+                "let the job write fewer files, or use `outputs`"
+            )
         data = files.read_at_once(file, min(left, INDEX_BYTES))
         left -= len(data)
         yield f"{files.url}/{file.name}", data
 
 
 def find_newest_versions(indexes: Iterable[MirrorIndex]) -> dict[str, FileVersion]:
-    """Return the newest version of each path. Ignores paths outside of TOPS, because a job can write to its storage."""
-    pairs = [pair for index in indexes for pair in index.versions.items() if is_plain_path(pair[0]) and pair[0].split("/")[0] in TOPS]
+    """Return the newest version of each path.
+
+    Ignores paths outside of TOPS, because a job can write to its storage.
+    """
+    pairs = [
+        pair
+        for index in indexes
+        for pair in index.versions.items()
+        if is_plain_path(pair[0]) and pair[0].split("/")[0] in TOPS
+    ]
     return dict(sorted(pairs, key=lambda pair: pair[1].age_key))

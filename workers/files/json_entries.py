@@ -1,4 +1,8 @@
-"""Splits a long JSON list of files into its entries, because parsing it at once can take 50 times its size. PURE."""
+"""Splits a long JSON list of files into its entries, because parsing it at once can take 50 times
+its size.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +14,13 @@ FLAT_OBJECT = rb'\{(?:[^"{}]++|%b)*+\}' % STRING
 LONGEST_ENTRY = 256 << 10  # bytes; enough for the deepest path, with every character escaped
 
 
-def split_entries(chunks: Iterable[bytes], opening: bytes, entry: bytes, closing: bytes) -> Iterator[bytes]:
-    """Yield the text of each entry. The last three arguments are patterns. Raises ValueError where the text has another shape."""
+def split_entries(
+    chunks: Iterable[bytes], opening: bytes, entry: bytes, closing: bytes
+) -> Iterator[bytes]:
+    """Yield the text of each entry.
+
+    The last three arguments are patterns. Raises ValueError where the text has another shape.
+    """
     reader = _PatternReader(iter(chunks))
     if not reader.accept(re.compile(opening)):
         raise ValueError("the list has no beginning")

@@ -1,8 +1,12 @@
-"""Keeps a node's ``work/`` and ``saved/`` in step with an object store, so that each generation starts as if nodes shared a disk.
+"""Keeps a node's ``work/`` and ``saved/`` in step with an object store, so that each generation
+starts as if nodes shared a disk.
 
-- While ranks run, a file is copied only if no process has it open for writing, and it does not change meanwhile.
-- After ranks were killed, the rest is copied too, but marked. A node that gets a marked file says so.
-- The mirror's own state lies beside the folders, under a lock. So it survives an agent, and agents on one machine share it.
+- While ranks run, a file is copied only if no process has it open for writing, and it does not
+  change meanwhile.
+- After ranks were killed, the rest is copied too, but marked. A node that gets a marked file says
+  so.
+- The mirror's own state lies beside the folders, under a lock. So it survives an agent, and agents
+  on one machine share it.
 """
 
 from __future__ import annotations
@@ -33,7 +37,15 @@ from workers.files.index import (
     read_indexes,
 )
 from workers.files.script_files import BACKUP, SCRIPT_TOPS, format_file_names, is_transient
-from workers.files.tree import Changed, TickCallback, file_stamp, is_below, locate_file, read_unchanged, walk_files
+from workers.files.tree import (
+    Changed,
+    TickCallback,
+    file_stamp,
+    is_below,
+    locate_file,
+    read_unchanged,
+    walk_files,
+)
 from workers.storage.folders import LocalFolder
 
 STATE = "mirror.json"
@@ -60,7 +72,10 @@ _STATE = TypeAdapter(_MirrorState)
 
 
 class FileMirror:
-    """All methods block, and raise the errors of disk and storage. ``say`` gets warnings for the user."""
+    """All methods block, and raise the errors of disk and storage.
+
+    ``say`` gets warnings for the user.
+    """
 
     def __init__(self, home: Path, storage_url: str, say: Callable[[str], None]) -> None:
         self._root = LocalFolder(home, home)
@@ -84,23 +99,41 @@ class FileMirror:
                 self._save(state)
 
     def push(
-        self, generation: FileGeneration | None, tick: TickCallback, writing: OpenInodeLister = tuple, killed: bool = False
+        self,
+        generation: FileGeneration | None,
+        tick: TickCallback,
+        writing: OpenInodeLister = tuple,
+        killed: bool = False,
     ) -> list[str]:
-        """Copy what has changed to storage, and return the paths that are still being written. ``generation``: the one that wrote
-        them; None: the last that began here. ``killed``: its ranks did not all exit with code 0."""
+        """Copy what has changed to storage, and return the paths that are still being written.
+
+        ``generation``: the one that wrote
+        them; None: the last that began here. ``killed``: its ranks did not all exit with code 0.
+        """
         if self.is_new:
             return []
         with self._locked() as state:
-            return self._push(state, state.generation if generation is None else generation, tick, writing, killed)
+            return self._push(
+                state, state.generation if generation is None else generation, tick, writing, killed
+            )
 
     def pull(self, tick: TickCallback, tops: Collection[str]) -> None:
-        """Get the newest versions of all files at or below ``tops``. Call it only while no rank runs. Raises StateError too."""
+        """Get the newest versions of all files at or below ``tops``.
+
+        Call it only while no rank runs. Raises StateError too.
+        """
         with self._locked() as state:
             self._pull(state, tick, tops)
 
     def export(self, since_ns: int) -> None:
-        """Copy what a job has written on a disk since ``since_ns``, so that it can continue in the object store. Changes nothing here."""
-        written = {path: info for path, info in self._scan()[0].items() if info.st_ctime_ns >= since_ns}
+        """Copy what a job has written on a disk since ``since_ns``, so that it can continue in the
+        object store.
+
+        Changes nothing here.
+        """
+        written = {
+            path: info for path, info in self._scan()[0].items() if info.st_ctime_ns >= since_ns
+        }
         versions = {path: self._export_file(path, info) for path, info in written.items()}
         files_folder(self._url).write(_MirrorState().name, [MirrorIndex(NEVER, versions).dumps()])
 
@@ -109,26 +142,49 @@ class FileMirror:
         for home in (self._root.url, os.path.realpath(self._root.url)):
             # On a node, the job's folder has another path.
             if version.link and is_below(version.link, home):
-                version = replace(version, link=os.path.relpath(version.link, Path(home, path).parent))
+                version = replace(
+                    version, link=os.path.relpath(version.link, Path(home, path).parent)
+                )
         # After `chown -R`, ctimes would put checkpoints in any order.
         return replace(version, written_ns=info.st_mtime_ns)
 
     def _push(
-        self, state: _MirrorState, generation: FileGeneration, tick: TickCallback, writing: OpenInodeLister, killed: bool
+        self,
+        state: _MirrorState,
+        generation: FileGeneration,
+        tick: TickCallback,
+        writing: OpenInodeLister,
+        killed: bool,
     ) -> list[str]:
         found, closed = self._scan()
-        changed = {path: info for path, info in found.items() if file_stamp(info) != state.stamps.get(path)}
-        deleted = {path for path in state.stamps.keys() - found.keys() if not any(is_below(path, folder) for folder in closed)}
+        changed = {
+            path: info for path, info in found.items() if file_stamp(info) != state.stamps.get(path)
+        }
+        deleted = {
+            path
+            for path in state.stamps.keys() - found.keys()
+            if not any(is_below(path, folder) for folder in closed)
+        }
         if not (changed or deleted or state.index.unfinished) or (busy := writing()) is None:
             return []
         if killed:  # saved first, because storage may accept these files only later
-            state.doubtful = {path: file_stamp(info) for path, info in changed.items() if path.startswith(SCRIPT_TOPS)}
+            state.doubtful = {
+                path: file_stamp(info)
+                for path, info in changed.items()
+                if path.startswith(SCRIPT_TOPS)
+            }
             self._save(state)
         new = {}
         unfinished = [path for path, info in changed.items() if info.st_ino in busy]
         for path in changed.keys() - unfinished:
             try:
-                new[path] = self._upload(path, changed[path], generation, state.doubtful.get(path) != file_stamp(changed[path]), tick)
+                new[path] = self._upload(
+                    path,
+                    changed[path],
+                    generation,
+                    state.doubtful.get(path) != file_stamp(changed[path]),
+                    tick,
+                )
             except Changed:
                 unfinished.append(path)
                 # The script may have deleted an old checkpoint in favor of this one.
@@ -140,20 +196,39 @@ class FileMirror:
             self._commit(state, index, {path: changed.get(path) for path in new})
         return unfinished
 
-    def _upload(self, path: str, info: os.stat_result, generation: FileGeneration, whole: bool, tick: TickCallback) -> FileVersion:
+    def _upload(
+        self,
+        path: str,
+        info: os.stat_result,
+        generation: FileGeneration,
+        whole: bool,
+        tick: TickCallback,
+    ) -> FileVersion:
         if stat.S_ISLNK(info.st_mode):
             folder, link = locate_file(self._root, path)
             with folder.entered() as handle:
-                return FileVersion(generation, info.st_ctime_ns, link=os.readlink(link, dir_fd=handle))
+                return FileVersion(
+                    generation, info.st_ctime_ns, link=os.readlink(link, dir_fd=handle)
+                )
         name = uuid.uuid4().hex
-        size, xxh3 = files_folder(self._url).child(DATA).write(name, read_unchanged(self._root, path, info, tick))
-        return FileVersion(generation, info.st_ctime_ns, name, size, xxh3, info.st_mode & 0o777, whole=whole)
+        size, xxh3 = (
+            files_folder(self._url)
+            .child(DATA)
+            .write(name, read_unchanged(self._root, path, info, tick))
+        )
+        return FileVersion(
+            generation, info.st_ctime_ns, name, size, xxh3, info.st_mode & 0o777, whole=whole
+        )
 
-    def _commit(self, state: _MirrorState, index: MirrorIndex, copied: dict[str, os.stat_result | None]) -> None:
+    def _commit(
+        self, state: _MirrorState, index: MirrorIndex, copied: dict[str, os.stat_result | None]
+    ) -> None:
         """Make new versions visible, then remove this node's older ones."""
         files = files_folder(self._url)
         files.write(state.name, [index.dumps()])
-        replaced = [old.data for path in copied if (old := state.index.versions.get(path)) and old.data]
+        replaced = [
+            old.data for path in copied if (old := state.index.versions.get(path)) and old.data
+        ]
         state.index = index
         for path, info in copied.items():
             _note(state, path, index.versions[path], info)
@@ -164,26 +239,41 @@ class FileMirror:
     def _pull(self, state: _MirrorState, tick: TickCallback, tops: Collection[str]) -> None:
         indexes = read_indexes(files_folder(self._url))
         latest = find_newest_versions(indexes)
-        wanted = {p: version for p, version in latest.items() if version != state.versions.get(p) and any(is_below(p, top) for top in tops)}
+        wanted = {
+            p: version
+            for p, version in latest.items()
+            if version != state.versions.get(p) and any(is_below(p, top) for top in tops)
+        }
         cut = [path for path, version in wanted.items() if not version.whole]
         if cut:
             self._say(
-                f"these files may be incomplete, because ranks were killed while or just after they wrote them: {format_file_names(cut)}"
+                "these files may be incomplete, because ranks were killed while or just after "
+                f"they wrote them: {format_file_names(cut)}"
             )
-        lost = {p for one in indexes for p in one.unfinished if p not in latest or latest[p].generation <= one.generation}
+        lost = {
+            p
+            for one in indexes
+            for p in one.unfinished
+            if p not in latest or latest[p].generation <= one.generation
+        }
         if lost:
             self._say(
-                f"these files are older or missing, because their node was lost while they were being written: {format_file_names(lost)}"
+                "these files are older or missing, because their node was lost while they were "
+                f"being written: {format_file_names(lost)}"
             )
         try:
             # Deletions first.
-            for path in sorted(wanted, key=lambda path: bool(wanted[path].data or wanted[path].link)):
+            for path in sorted(
+                wanted, key=lambda path: bool(wanted[path].data or wanted[path].link)
+            ):
                 tick()
                 _note(state, path, wanted[path], self._restore(path, wanted[path], tick))
         finally:
             self._save(state)
 
-    def _restore(self, path: str, version: FileVersion, tick: TickCallback) -> os.stat_result | None:
+    def _restore(
+        self, path: str, version: FileVersion, tick: TickCallback
+    ) -> os.stat_result | None:
         folder, name = locate_file(self._root, path)
         if version.data is None and version.link is None:
             if any(found == path for found, _ in walk_files(self._root, path)):
@@ -207,8 +297,14 @@ class FileMirror:
                 os.symlink(version.link, INCOMING, dir_fd=home)
             return
         chunks = files_folder(self._url).child(DATA).read(str(version.data))
-        if self._root.write(INCOMING, _tick_per_chunk(chunks, tick)) != (version.bytes, version.xxh3):
-            raise StateError(f"the copy of {path} in {self._url}/{FOLDER}/{DATA}/{version.data} does not match its checksum")
+        if self._root.write(INCOMING, _tick_per_chunk(chunks, tick)) != (
+            version.bytes,
+            version.xxh3,
+        ):
+            raise StateError(
+                f"the copy of {path} in {self._url}/{FOLDER}/{DATA}/{version.data} does not match "
+                "its checksum"
+            )
         with self._root.open(INCOMING) as file:
             os.chmod(file.fileno(), version.mode & 0o777 | 0o600)
             # Scripts choose their newest checkpoint by it.
@@ -224,22 +320,32 @@ class FileMirror:
 
     def _scan(self) -> tuple[dict[str, os.stat_result], list[str]]:
         """Return the files to mirror, and the folders that we cannot look into."""
-        found = {path: info for top in TOPS for path, info in walk_files(self._root, top) if not is_transient(path)}
+        found = {
+            path: info
+            for top in TOPS
+            for path, info in walk_files(self._root, top)
+            if not is_transient(path)
+        }
         closed = [path for path, info in found.items() if stat.S_ISDIR(info.st_mode)]
         if closed:
             self._say(
-                f"these folders stay on their node, because they are mount points, unreadable or too deep: {format_file_names(closed)}"
+                "these folders stay on their node, because they are mount points, "
+                f"unreadable or too deep: {format_file_names(closed)}"
             )
         odd = [path for path in found if not is_plain_path(path)]
         if odd:
             self._say(
-                "these files stay on their node, because their names have a backslash or invalid UTF-8: "
-                f"{format_file_names(map(repr, odd))}"
+                "these files stay on their node, because their names have a backslash or invalid "
+                f"UTF-8: {format_file_names(map(repr, odd))}"
             )
         files = {
             path: info
             for path, info in found.items()
-            if path not in odd and (stat.S_ISREG(info.st_mode) or (stat.S_ISLNK(info.st_mode) and not is_below(path, INPUTS)))
+            if path not in odd
+            and (
+                stat.S_ISREG(info.st_mode)
+                or (stat.S_ISLNK(info.st_mode) and not is_below(path, INPUTS))
+            )
         }
         return files, closed
 
@@ -249,7 +355,9 @@ class FileMirror:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if self.is_new:  # all files so far come from the bundle
                 files, _ = self._scan()
-                self._save(_MirrorState(stamps={path: file_stamp(info) for path, info in files.items()}))
+                self._save(
+                    _MirrorState(stamps={path: file_stamp(info) for path, info in files.items()})
+                )
             yield _STATE.validate_json(b"".join(self._root.read(STATE)))
 
     def _save(self, state: _MirrorState) -> None:
@@ -257,7 +365,9 @@ class FileMirror:
         self._root.write(STATE, [_STATE.dump_json(state)], make_folder=False)
 
 
-def _note(state: _MirrorState, path: str, version: FileVersion, info: os.stat_result | None) -> None:
+def _note(
+    state: _MirrorState, path: str, version: FileVersion, info: os.stat_result | None
+) -> None:
     state.versions[path] = version
     if info is None:
         state.stamps.pop(path, None)

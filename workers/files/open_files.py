@@ -1,4 +1,7 @@
-"""Shows the node of rank 0 which files the ranks on other nodes are writing. A shared disk does not show that."""
+"""Shows the node of rank 0 which files the ranks on other nodes are writing.
+
+A shared disk does not show that.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,10 @@ WRITING = "writing"
 
 
 class OpenFileLists:
-    """One list in the job's storage for each node that has open files. Methods block, and raise the errors of storage."""
+    """One list in the job's storage for each node that has open files.
+
+    Methods block, and raise the errors of storage.
+    """
 
     def __init__(self, storage_url: str, generation: int) -> None:
         self._folder = open_folder(storage_url).child(f"{WRITING}/{generation}")
@@ -33,5 +39,7 @@ class OpenFileLists:
         names: set[str] = set()
         for file in self._folder.files():
             with contextlib.suppress(FileNotFoundError):
-                names |= among.intersection(os.fsdecode(read_small_file(self._folder, file.name)).split("\0"))
+                names |= among.intersection(
+                    os.fsdecode(read_small_file(self._folder, file.name)).split("\0")
+                )
         return names

@@ -1,4 +1,5 @@
-"""A job's outputs in storage: the files in ``outputs/NAME/``, and their manifest ``outputs/NAME.json``.
+"""A job's outputs in storage: the files in ``outputs/NAME/``, and their manifest
+``outputs/NAME.json``.
 
 The manifest is removed first and written last. Without it, the output does not exist.
 A link is stored as the files that it leads to, but only inside ``work/`` and ``saved/``.
@@ -57,12 +58,16 @@ class OutputListing:
 
 
 def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallback) -> list[str]:
-    """Copy all outputs to storage, and return the paths left out. Raises BadOutput, Fenced, StorageFull, and the errors of storage."""
+    """Copy all outputs to storage, and return the paths left out.
+
+    Raises BadOutput, Fenced, StorageFull, and the errors of storage.
+    """
     found = list_outputs(spec, home)
     for name, output in found.items():
         if not (output.files or output.has_links):
             raise BadOutputError(
-                f"outputs.{name}: {spec.outputs[name]} is missing, empty, or not a file. Write it there, or correct the path"
+                f"outputs.{name}: {spec.outputs[name]} is missing, empty, or not a file. "
+                "Write it there, or correct the path"
             )
     outputs = open_folder(spec.storage_url).child(FOLDER)
     owner = FolderOwner(spec.job_id, spec.attempt, generation)
@@ -76,7 +81,9 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallba
         for path, (source, info) in sorted(output.files.items()):
             inside = path[len(spec.outputs[name]) + 1 :] or os.path.basename(path)
             folder, base = locate_file(outputs.child(name), inside)
-            stored.append(OutputFile(inside, *folder.write(base, ScriptFiles(home).read(source, info, tick))))
+            stored.append(
+                OutputFile(inside, *folder.write(base, ScriptFiles(home).read(source, info, tick)))
+            )
         tick()
         check_ownership(spec.storage_url, owner)
         outputs.write(f"{name}.json", [_MANIFEST.dump_json({"files": stored})])
@@ -120,18 +127,26 @@ def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
 
 def _find_problem(top: str, entries: dict[str, os.stat_result], room: int) -> str | None:
     if len(entries) > room:
-        return f"{top} has {len(entries)} files; the limit is {MAX_FILES}. Pack them into an archive"
+        return (
+            f"{top} has {len(entries)} files; the limit is {MAX_FILES}. Pack them into an archive"
+        )
     for source, info in entries.items():
         path = source.removeprefix("work/")
         if stat.S_ISDIR(info.st_mode):
-            return f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep. Move its files"
+            return (
+                f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep. "
+                "Move its files"
+            )
         if stat.S_ISREG(info.st_mode) and not (is_plain_path(path) and is_plain_path(top)):
             return f"{path!r} has a backslash or invalid UTF-8 in its name. Rename it"
     return None
 
 
 def read_manifest(outputs: ReadableFolder, name: str) -> list[OutputFile]:
-    """Return the files of an output; empty if it is not stored. Raises StateError if its manifest is damaged, OSError."""
+    """Return the files of an output; empty if it is not stored.
+
+    Raises StateError if its manifest is damaged, OSError.
+    """
     return list(stream_manifest(outputs, name))
 
 

@@ -1,9 +1,11 @@
 """Keeps the files that a restarted script overwrites or deletes.
 
-Before a restart, the files that the job has written are copied to ``held/GENERATION/``. A copy moves to ``kept/`` once its file has lost
-those bytes. The other copies are removed at the end. Nothing leaves ``kept/``, so later restarts cannot push out a good copy.
+Before a restart, the files that the job has written are copied to ``held/GENERATION/``. A copy
+moves to ``kept/`` once its file has lost those bytes. The other copies are removed at the end.
+Nothing leaves ``kept/``, so later restarts cannot push out a good copy.
 
-The folders are the only state. A generation takes over by renaming the folder, so an agent that has been replaced finds nothing to remove.
+The folders are the only state. A generation takes over by renaming the folder, so an agent that has
+been replaced finds nothing to remove.
 """
 
 from __future__ import annotations
@@ -56,7 +58,9 @@ def select_newest(files: Mapping[str, os.stat_result], room: int) -> list[str]:
 class OverwriteGuard:
     """Guards earlier files against one generation. All methods block, and raise OSError.
 
-    ``is_routine``: whether the script would also have replaced that file without a restart. Its copy is kept without an event."""
+    ``is_routine``: whether the script would also have replaced that file without a restart. Its
+    copy is kept without an event.
+    """
 
     def __init__(
         self,
@@ -76,11 +80,18 @@ class OverwriteGuard:
         self.has_copies = False
         self.places: set[str] = set()  # outside the job's folder, and searched to their end
 
-    def hold(self, places: Iterable[str], tick: TickCallback, before_slow_copy: Callable[[], None] = lambda: None) -> None:
+    def hold(
+        self,
+        places: Iterable[str],
+        tick: TickCallback,
+        before_slow_copy: Callable[[], None] = lambda: None,
+    ) -> None:
         """Copy what the job has written in its own folders and in ``places``."""
         self._take_over(tick)
         self.places = set(places)
-        written = dict(found for top in (*SCRIPT_TOPS, *self.places) for found in self._list_written(top, tick))
+        written = dict(
+            found for top in (*SCRIPT_TOPS, *self.places) for found in self._list_written(top, tick)
+        )
         held = self._list_held()
         chosen = self._select(written, held)
         self.has_copies = bool(chosen or held)
@@ -97,20 +108,45 @@ class OverwriteGuard:
                 missed.add(name)
         if missed:
             text = (
-                f"these files have no copy from before the restart, because they changed first or are private: {format_file_names(missed)}"
+                "these files have no copy from before the restart, "
+                f"because they changed first or are private: {format_file_names(missed)}"
             )
             self._say(text, EventReason.RECORD_INCOMPLETE)
 
     def describe_reach(self) -> str:
-        places = ", ".join(filter(None, ("its working directory", "KEEPSTEP_CHECKPOINT_DIR", format_file_names(self.places))))
+        places = ", ".join(
+            filter(
+                None,
+                (
+                    "its working directory",
+                    "KEEPSTEP_CHECKPOINT_DIR",
+                    format_file_names(self.places),
+                ),
+            )
+        )
         remedy = "Save in one of these"
         if self._files.reaches_outside:
-            remedy += f", or put your folder's absolute path in `env`. It may have up to {MAX_SEARCHED_OUTSIDE} files"
-        return f"if the restarted script overwrites its files, kept/ gets the old ones only from these places: {places}. {remedy}"
+            remedy += (
+                ", or put your folder's absolute path in `env`. "
+                f"It may have up to {MAX_SEARCHED_OUTSIDE} files"
+            )
+        return (
+            "if the restarted script overwrites its files, kept/ gets the old ones only from "
+            f"these places: {places}. {remedy}"
+        )
 
     def keep_overwritten(self, tick: TickCallback, thorough: bool = False) -> None:
-        """Give the user the copies of files that have lost bytes. Unless ``thorough``, compare only the end of a large copy."""
-        self._keep([name for name, copy in self._list_held().items() if not self._has_survived(name, copy, tick, thorough)])
+        """Give the user the copies of files that have lost bytes.
+
+        Unless ``thorough``, compare only the end of a large copy.
+        """
+        self._keep(
+            [
+                name
+                for name, copy in self._list_held().items()
+                if not self._has_survived(name, copy, tick, thorough)
+            ]
+        )
 
     def release(self, tick: TickCallback) -> None:
         """Remove the copies that were not needed. Call it when no restart follows."""
@@ -139,7 +175,12 @@ class OverwriteGuard:
         limit = MAX_SEARCHED_OUTSIDE if is_below(top, OUTSIDE) else MAX_SEARCHED
         for name, info in islice(found, limit):
             tick()
-            is_written = stat.S_ISREG(info.st_mode) and info.st_size and is_from_job(info) and not is_transient(name)
+            is_written = (
+                stat.S_ISREG(info.st_mode)
+                and info.st_size
+                and is_from_job(info)
+                and not is_transient(name)
+            )
             if is_written and not (is_below(top, OUTSIDE) and _is_foreign(name, top, info)):
                 yield name, info
         if next(found, None) is None:
@@ -147,13 +188,22 @@ class OverwriteGuard:
         if is_below(top, OUTSIDE):
             self.places.discard(top)
         else:
-            text = f"{format_file_name(top)} has over {limit} files, so a restart may overwrite some without a copy. Move data to `inputs`"
+            text = (
+                f"{format_file_name(top)} has over {limit} files, "
+                "so a restart may overwrite some without a copy. Move data to `inputs`"
+            )
             self._say(text, EventReason.RECORD_INCOMPLETE)
 
     def _list_held(self) -> dict[str, os.stat_result]:
-        return {name.removeprefix(f"{self._top}/"): info for name, info in self._files.walk(self._top) if not is_transient(name)}
+        return {
+            name.removeprefix(f"{self._top}/"): info
+            for name, info in self._files.walk(self._top)
+            if not is_transient(name)
+        }
 
-    def _select(self, written: Mapping[str, os.stat_result], held: Mapping[str, os.stat_result]) -> list[str]:
+    def _select(
+        self, written: Mapping[str, os.stat_result], held: Mapping[str, os.stat_result]
+    ) -> list[str]:
         """Choose the files to hold, and remove the copies that must make room for newer ones."""
         allowed = int(self._keep_gb * GB) - sum(info.st_size for _, info in self._files.walk(KEPT))
         available = self._files.measure_spare_bytes() + sum(info.st_size for info in held.values())
@@ -165,22 +215,31 @@ class OverwriteGuard:
         if left_out:
             limits = f"Copies are limited to {MAX_FILES} files, {describe_limit(self._keep_gb)}"
             text = (
-                f"these files are lost if the restarted script overwrites them: {format_file_names(left_out)}. {limits}. "
-                "Download what you need"
+                "these files are lost if the restarted script overwrites them: "
+                f"{format_file_names(left_out)}. {limits}. Download what you need"
             )
             self._say(text, EventReason.RECORD_INCOMPLETE)
         return chosen
 
-    def _copy(self, name: str, info: os.stat_result, earlier: os.stat_result | None, tick: TickCallback) -> None:
+    def _copy(
+        self, name: str, info: os.stat_result, earlier: os.stat_result | None, tick: TickCallback
+    ) -> None:
         if is_below(name, OUTSIDE) and not info.st_mode & (stat.S_IRGRP | stat.S_IROTH):
             # The whole project could download the copy.
             raise PermissionError(f"{format_file_name(name)} is private")
         if earlier and not self._has_survived(name, earlier, tick, thorough=True):
             self._keep([name])
         with self._files.creating(f"{self._top}/{name}") as temporary:
-            self._files.write(temporary, self._files.read(name, info, tick), info.st_mtime_ns, durable=info.st_size > QUICK_BYTES)
+            self._files.write(
+                temporary,
+                self._files.read(name, info, tick),
+                info.st_mtime_ns,
+                durable=info.st_size > QUICK_BYTES,
+            )
 
-    def _has_survived(self, name: str, copy: os.stat_result, tick: TickCallback, thorough: bool) -> bool:
+    def _has_survived(
+        self, name: str, copy: os.stat_result, tick: TickCallback, thorough: bool
+    ) -> bool:
         """Return whether a file still begins with the bytes of its copy."""
         tick()
         info = self._files.stat(name)
@@ -189,7 +248,11 @@ class OverwriteGuard:
         if _is_same(copy, info):
             return True
         start = 0 if thorough else max(0, copy.st_size - TAIL_BYTES)
-        with contextlib.suppress(FileNotFoundError), self._files.open(name) as new, self._files.open(f"{self._top}/{name}") as old:
+        with (
+            contextlib.suppress(FileNotFoundError),
+            self._files.open(name) as new,
+            self._files.open(f"{self._top}/{name}") as old,
+        ):
             old.seek(start)
             new.seek(start)
             while (chunk := old.read(CHUNK)) and chunk == new.read(len(chunk)):
@@ -219,4 +282,8 @@ def _is_same(copy: os.stat_result | None, info: os.stat_result) -> bool:
 
 def _is_foreign(name: str, top: str, info: os.stat_result) -> bool:
     """Return whether a file belongs to another user or job, or is hidden, as credentials are."""
-    return info.st_uid != os.geteuid() or find_root(Path(name)) is not None or "/." in name.removeprefix(top)
+    return (
+        info.st_uid != os.geteuid()
+        or find_root(Path(name)) is not None
+        or "/." in name.removeprefix(top)
+    )

@@ -1,6 +1,7 @@
 """Names, lists and copies the files that a script writes.
 
-A name is a path in the job's folder, such as ``work/best.pt``, or ``outside/`` and an absolute path. No access follows a link.
+A name is a path in the job's folder, such as ``work/best.pt``, or ``outside/`` and an absolute
+path. No access follows a link.
 """
 
 from __future__ import annotations
@@ -14,7 +15,14 @@ from io import FileIO
 from itertools import count
 from pathlib import Path
 
-from workers.files.tree import Changed, TickCallback, is_below, locate_file, read_unchanged, walk_files
+from workers.files.tree import (
+    Changed,
+    TickCallback,
+    is_below,
+    locate_file,
+    read_unchanged,
+    walk_files,
+)
 from workers.storage.folders import CHUNK, LocalFolder, Untrusted
 
 SCRIPT_TOPS = ("work", "saved")
@@ -32,7 +40,11 @@ GB = 1 << 30
 
 
 class ScriptFiles:
-    """``reaches_outside``: the job has our rights and our view of the machine, so it is not in a container. Methods raise OSError."""
+    """``reaches_outside``: the job has our rights and our view of the machine, so it is not in a
+    container.
+
+    Methods raise OSError.
+    """
 
     def __init__(self, home: Path, reaches_outside: bool = False) -> None:
         self.home = home
@@ -46,7 +58,9 @@ class ScriptFiles:
         if real.is_relative_to(home):
             name = str(real.relative_to(home))
             return name if name.partition("/")[0] in SCRIPT_TOPS else None
-        return f"{OUTSIDE}{real}" if self.reaches_outside and not home.is_relative_to(real) else None
+        return (
+            f"{OUTSIDE}{real}" if self.reaches_outside and not home.is_relative_to(real) else None
+        )
 
     def _split(self, name: str) -> tuple[LocalFolder, str]:
         if not is_below(name, OUTSIDE):
@@ -86,7 +100,9 @@ class ScriptFiles:
                     raise Changed(f"{name} shrank while it was copied")
                 yield chunk
 
-    def write(self, name: str, chunks: Iterable[bytes], written_ns: int, durable: bool = True) -> None:
+    def write(
+        self, name: str, chunks: Iterable[bytes], written_ns: int, durable: bool = True
+    ) -> None:
         """Write a file with the given time. The name should be a temporary one."""
         folder, base = locate_file(*self._split(name))
         folder.make()
@@ -121,7 +137,9 @@ class ScriptFiles:
 
     def choose_kept_name(self, name: str, label: str) -> str:
         """Return a free name in ``kept/``, so that a later copy never replaces an earlier one."""
-        names = (f"{KEPT}/{label}{f'-{number}' if number > 1 else ''}/{name}" for number in count(1))
+        names = (
+            f"{KEPT}/{label}{f'-{number}' if number > 1 else ''}/{name}" for number in count(1)
+        )
         return next(one for one in names if self.stat(one) is None)
 
     def read_start_ns(self, top: str = "work") -> int:
@@ -132,13 +150,17 @@ class ScriptFiles:
     def make_written_test(self, top: str = "work") -> Callable[[os.stat_result], bool]:
         """Return a function that says whether the job has written a file below ``top``.
 
-        In a copy of the storage, all ctimes are new. An old mtime alone proves nothing: a retry inherits checkpoints with theirs."""
+        In a copy of the storage, all ctimes are new. An old mtime alone proves nothing: a retry
+        inherits checkpoints with theirs.
+        """
         start_ns, oldest = self.read_start_ns(top), self.stat(OLDEST_CODE)
         code_times = range(oldest.st_mtime_ns, start_ns + 1) if oldest else range(0)
         return lambda info: info.st_ctime_ns > start_ns and info.st_mtime_ns not in code_times
 
     def mark_code_in(self, copy: ScriptFiles) -> None:
-        """Let a copy of this folder, which has kept the mtimes, tell the job's code from what the job wrote."""
+        """Let a copy of this folder, which has kept the mtimes, tell the job's code from what the
+        job wrote.
+        """
         is_written = self.make_written_test()
         times = [info.st_mtime_ns for _, info in self.walk("work") if not is_written(info)]
         if times:

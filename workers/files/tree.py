@@ -1,4 +1,7 @@
-"""Walk and read a job's own folders without following links. Paths are relative, with forward slashes."""
+"""Walk and read a job's own folders without following links.
+
+Paths are relative, with forward slashes.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +30,14 @@ def locate_file(root: FolderT, path: str) -> tuple[FolderT, str]:
     return root.child(above) if above else root, name  # type: ignore[return-value]
 
 
-def walk_files(root: LocalFolder, top: str, budget: MemoryBudget | None = None) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield everything at or below ``top`` except folders. Yields nothing if a link or a file is on the way to it. Raises OSError.
+def walk_files(
+    root: LocalFolder, top: str, budget: MemoryBudget | None = None
+) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield everything at or below ``top`` except folders.
 
-    A folder is yielded in place of its contents if it is a mount point, unreadable, or deeper than ``MAX_DEPTH``."""
+    Yields nothing if a link or a file is on the way to it. Raises OSError. A folder is yielded in
+    place of its contents if it is a mount point, unreadable, or deeper than ``MAX_DEPTH``.
+    """
     folder, name = locate_file(root, top)
     try:
         info = folder.stat(name)
@@ -42,7 +49,9 @@ def walk_files(root: LocalFolder, top: str, budget: MemoryBudget | None = None) 
         yield from _walk_entry(root, top, info, budget or MemoryBudget(root.url))
 
 
-def _walk_entry(root: LocalFolder, path: str, info: os.stat_result, budget: MemoryBudget) -> Iterator[tuple[str, os.stat_result]]:
+def _walk_entry(
+    root: LocalFolder, path: str, info: os.stat_result, budget: MemoryBudget
+) -> Iterator[tuple[str, os.stat_result]]:
     if not stat.S_ISDIR(info.st_mode) or path.count("/") >= MAX_DEPTH:
         yield path, info
         return
@@ -62,7 +71,9 @@ class Changed(OSError):
     """A file changed after it was listed."""
 
 
-def read_unchanged(root: LocalFolder, path: str, listed: os.stat_result, tick: TickCallback) -> Iterator[bytes]:
+def read_unchanged(
+    root: LocalFolder, path: str, listed: os.stat_result, tick: TickCallback
+) -> Iterator[bytes]:
     """Yield a file in chunks. Raises Changed if it differs from when it was ``listed``, OSError."""
     folder, name = locate_file(root, path)
     try:

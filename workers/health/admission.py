@@ -1,6 +1,8 @@
-"""Checks whether this machine can be a node. `keepstep join` and `keepstep doctor` share them; ``storage_proof`` has the one for storage.
+"""Checks whether this machine can be a node.
 
-Each check returns what it found, or raises Problem. None changes the machine, and none waits without a limit.
+`keepstep join` and `keepstep doctor` share them; ``storage_proof`` has the one for storage. Each
+check returns what it found, or raises Problem. None changes the machine, and none waits without a
+limit.
 """
 
 from __future__ import annotations
@@ -60,12 +62,21 @@ def run_check(name: str, check: Callable[..., str], *arguments: Any) -> Finding:
     except AdmissionError as problem:
         return Finding(name, False, str(problem), problem.remedy)
     except Exception as error:  # whatever a file system, a driver or a cluster raises
-        return Finding(name, False, f"the check failed: {type(error).__name__}: {error}", "fix that, and try again")
+        return Finding(
+            name,
+            False,
+            f"the check failed: {type(error).__name__}: {error}",
+            "fix that, and try again",
+        )
 
 
 def local_versions() -> dict[str, str]:
     """Return the versions that all machines of a cluster must share."""
-    return {"KeepStep": version("keepstep"), "Ray": version("ray"), "Python": platform.python_version()}
+    return {
+        "KeepStep": version("keepstep"),
+        "Ray": version("ray"),
+        "Python": platform.python_version(),
+    }
 
 
 def check_versions(servers: Mapping[str, str]) -> str:
@@ -75,20 +86,32 @@ def check_versions(servers: Mapping[str, str]) -> str:
     if differing:
         here = " and ".join(f"{name} {own[name]}" for name in differing)
         there = " and ".join(f"{name} {servers.get(name, 'unknown')}" for name in differing)
-        raise AdmissionError(f"this machine has {here}, but the server has {there}", f"install {there} on this machine")
+        raise AdmissionError(
+            f"this machine has {here}, but the server has {there}",
+            f"install {there} on this machine",
+        )
     return ", ".join(f"{name} {number}" for name, number in own.items())
 
 
 def min_clock_offset(sent_at: float, their_time: float, received_at: float) -> float:
-    """Return by how many seconds another clock is ahead at least; negative: behind. A slow answer never makes it larger."""
+    """Return by how many seconds another clock is ahead at least; negative: behind.
+
+    A slow answer never makes it larger.
+    """
     return their_time - min(max(their_time, sent_at), received_at)
 
 
 def check_clock(sent_at: float, their_time: float, received_at: float) -> str:
-    """Compare the clocks of node and server, on either of them. The other one has answered a request with ``their_time``."""
+    """Compare the clocks of node and server, on either of them.
+
+    The other one has answered a request with ``their_time``.
+    """
     offset_s = abs(min_clock_offset(sent_at, their_time, received_at))
     if offset_s > MAX_CLOCK_SKEW_S:
-        raise AdmissionError(f"this machine's clock is {offset_s:.0f} s off the server's", "run `timedatectl set-ntp true` on both")
+        raise AdmissionError(
+            f"this machine's clock is {offset_s:.0f} s off the server's",
+            "run `timedatectl set-ntp true` on both",
+        )
     return "the clock agrees with the server's"
 
 
@@ -100,29 +123,52 @@ def check_shared_memory() -> str:
     room = shutil.disk_usage("/dev/shm")
     text = f"/dev/shm has {room.free / GIB:.1f} of {room.total / GIB:.1f} GiB free"
     if room.total < MIN_SHM:
-        enlarge = "run `mount -o remount,size=50% /dev/shm`, or start the container with a larger --shm-size"
-        raise AdmissionError(text, f"snapshots need 3 to 5 times a node's training state: {enlarge}")
+        enlarge = (
+            "run `mount -o remount,size=50% /dev/shm`, or start the container with a larger "
+            "--shm-size"
+        )
+        raise AdmissionError(
+            text, f"snapshots need 3 to 5 times a node's training state: {enlarge}"
+        )
     if room.free < room.total / 10:
-        raise AdmissionError(text, "find what fills it with `du -sh /dev/shm/*`; keep ks-* and keepstep-*, which belong to running jobs")
+        raise AdmissionError(
+            text,
+            "find what fills it with `du -sh /dev/shm/*`; "
+            "keep ks-* and keepstep-*, which belong to running jobs",
+        )
     return text
 
 
 def check_gpus(offered: int | None = None, sysfs: Path = Path("/sys")) -> str:
-    """Check that the driver serves the GPUs. ``offered``: how many the node offers to jobs; None: all that it has."""
+    """Check that the driver serves the GPUs.
+
+    ``offered``: how many the node offers to jobs; None: all that it has.
+    """
     if offered == 0:
-        return "no GPU is offered" + (", although the machine has NVIDIA GPUs" if _count_nvidia_cards(sysfs) else "")
+        return "no GPU is offered" + (
+            ", although the machine has NVIDIA GPUs" if _count_nvidia_cards(sysfs) else ""
+        )
     vendor = detect_vendor()
     if vendor:
         return check_driver(vendor, offered)
     cards = _count_nvidia_cards(sysfs)
     if cards:
         remedy = f"install the driver until `nvidia-smi` works, {WITHOUT_GPUS}"
-        raise AdmissionError(f"this machine has NVIDIA GPUs ({cards}), but their driver is not loaded", remedy)
-    return f"no driver of NVIDIA or AMD, so the offered GPUs ({offered}) are not checked" if offered else "no GPU"
+        raise AdmissionError(
+            f"this machine has NVIDIA GPUs ({cards}), but their driver is not loaded", remedy
+        )
+    return (
+        f"no driver of NVIDIA or AMD, so the offered GPUs ({offered}) are not checked"
+        if offered
+        else "no GPU"
+    )
 
 
 def check_driver(vendor: GpuVendor, offered: int | None) -> str:
-    remedy = f"run `{'nvidia-smi' if vendor is NVIDIA else 'amd-smi list'}` as this user and fix what it reports, {WITHOUT_GPUS}"
+    remedy = (
+        f"run `{'nvidia-smi' if vendor is NVIDIA else 'amd-smi list'}` as this user and fix what "
+        f"it reports, {WITHOUT_GPUS}"
+    )
     try:
         with closing(ProbeProcess()) as child:
             child.send(f"probes.{vendor.probe}.read_gpus", True)
@@ -138,7 +184,10 @@ def check_driver(vendor: GpuVendor, offered: int | None) -> str:
     if broken and working < (offered or len(gpus)):
         raise AdmissionError(f"the driver cannot use {', '.join(broken)}", remedy)
     if working < (offered or 0) and not any(gpu.get("mig") for gpu in gpus.values()):
-        raise AdmissionError(f"this machine offers {offered} GPUs, but the driver finds {working}", f"join with --gpus {working}")
+        raise AdmissionError(
+            f"this machine offers {offered} GPUs, but the driver finds {working}",
+            f"join with --gpus {working}",
+        )
     return f"the driver finds {working} GPU{'' if working == 1 else 's'}"
 
 
@@ -153,26 +202,43 @@ def _count_nvidia_cards(sysfs: Path) -> int:
 
 @contextmanager
 def listen_on_test_ports(address: str) -> Iterator[list[int]]:
-    """Listen at two ports, for ``check_ports`` on other machines: one as ranks choose it, and one as Ray and agents do. Raises Problem."""
+    """Listen at two ports, for ``check_ports`` on other machines: one as ranks choose it, and one
+    as Ray and agents do.
+
+    Raises Problem.
+    """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         block = PortBlock(address)
         block.free()
-        first, second = (socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN) for port in (block.port, 0))
+        first, second = (
+            socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN)
+            for port in (block.port, 0)
+        )
     except OSError as error:
         raise AdmissionError(
-            f"this machine cannot listen at {address} ({error.strerror})", "name one of its addresses with --address"
+            f"this machine cannot listen at {address} ({error.strerror})",
+            "name one of its addresses with --address",
         ) from None
     with first, second:
         yield [first.getsockname()[1], second.getsockname()[1]]
 
 
 def check_ports(host: str, ports: list[int], source: str = "this machine") -> str:
-    """Check that ``host`` accepts connections at all ``ports``. ``source``: how the reader calls the machine that tries."""
+    """Check that ``host`` accepts connections at all ``ports``.
+
+    ``source``: how the reader calls the machine that tries.
+    """
     for port in ports:
         try:
             socket.create_connection((host, port), CONNECT_S).close()
         except OSError as error:
-            remedy = "allow all TCP ports between the cluster's machines in your firewall, because Ray and ranks choose theirs at random"
-            raise AdmissionError(f"{source} cannot connect to port {port} of {host} ({error.strerror or error})", remedy) from None
+            remedy = (
+                "allow all TCP ports between the cluster's machines in your firewall, "
+                "because Ray and ranks choose theirs at random"
+            )
+            raise AdmissionError(
+                f"{source} cannot connect to port {port} of {host} ({error.strerror or error})",
+                remedy,
+            ) from None
     return f"{source} reaches {host}"

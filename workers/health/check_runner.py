@@ -1,4 +1,7 @@
-"""Runs a node's active checks in child processes, each with a deadline. A check that does not finish is unknown, not failed."""
+"""Runs a node's active checks in child processes, each with a deadline.
+
+A check that does not finish is unknown, not failed.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,10 @@ _PRECEDENCE = (CheckStatus.SKIPPED, CheckStatus.UNKNOWN, CheckStatus.FAILED, Che
 
 @dataclass(frozen=True)
 class Rendezvous:
-    """Where the ranks of an all-reduce meet. ``gpus``: how many each node uses; 0: the ranks use the CPU."""
+    """Where the ranks of an all-reduce meet.
+
+    ``gpus``: how many each node uses; 0: the ranks use the CPU.
+    """
 
     host: str
     port: int
@@ -32,7 +38,10 @@ class Rendezvous:
 
 
 def negotiate_rendezvous(first: Rendezvous, second: Rendezvous) -> Rendezvous:
-    """Return how two nodes meet, given their offers. They use as many GPUs as both can, because each GPU may have its own network card."""
+    """Return how two nodes meet, given their offers.
+
+    They use as many GPUs as both can, because each GPU may have its own network card.
+    """
     # NCCL refuses two ranks on one GPU.
     return replace(first, gpus=min(first.gpus, second.gpus) if first.host != second.host else 0)
 
@@ -48,9 +57,13 @@ def checks_timeout_s(config: HealthConfig) -> float:
 
 
 class CheckRunner:
-    """``gpus``: those that checks may use, from ``idle_gpus``. ``failing``: checks whose data a recorded device corrupts.
+    """``gpus``: those that checks may use, from ``idle_gpus``.
 
-    ``killed``: by check, the last process that took too long. Runners of a node share it, so that unkillable processes don't pile up."""
+    ``failing``: checks whose data a recorded device corrupts.
+
+    ``killed``: by check, the last process that took too long. Runners of a node share it, so that
+    unkillable processes don't pile up.
+    """
 
     def __init__(
         self,
@@ -66,7 +79,11 @@ class CheckRunner:
         self._gpus = gpus
         self._failing = failing
         vendor = detect_vendor() or NVIDIA
-        self._env = {vendor.visible: ",".join(gpus) or vendor.none_visible, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+        self._env = {
+            vendor.visible: ",".join(gpus) or vendor.none_visible,
+            "OMP_NUM_THREADS": "1",
+            "OPENBLAS_NUM_THREADS": "1",
+        }
 
     def run(self, level: CheckLevel) -> tuple[CheckResult, ...]:
         results = self._solo(self._config.load_seconds if level is CheckLevel.LOAD else 0.0)
@@ -79,11 +96,18 @@ class CheckRunner:
         return (*results, self._all_reduce("all_reduce", rendezvous, range(size), size, LOOPBACK))
 
     def network(self, rendezvous: Rendezvous, node: int, address: str) -> CheckResult:
-        """Be ``node`` 0 or 1 in an all-reduce of two nodes, with a rank for each GPU. ``address``: this node's."""
+        """Be ``node`` 0 or 1 in an all-reduce of two nodes, with a rank for each GPU.
+
+        ``address``: this node's.
+        """
         if len(self._gpus) < rendezvous.gpus:
-            return CheckResult("network", CheckStatus.UNKNOWN, "a program began to use one of the GPUs")
+            return CheckResult(
+                "network", CheckStatus.UNKNOWN, "a program began to use one of the GPUs"
+            )
         each = max(1, rendezvous.gpus)
-        return self._all_reduce("network", rendezvous, range(node * each, (node + 1) * each), 2 * each, address)
+        return self._all_reduce(
+            "network", rendezvous, range(node * each, (node + 1) * each), 2 * each, address
+        )
 
     def _solo(self, load_s: float) -> list[CheckResult]:
         results = []
@@ -97,16 +121,34 @@ class CheckRunner:
                 try:
                     child = child or children.enter_context(closing(ProbeProcess(self._env)))
                 except OSError as error:
-                    return [CheckResult("launch", CheckStatus.FAILED, f"Python cannot start: {error}")]
-                child.send("checks.suite.run", name, load_s, self._storage, len(self._gpus), name in self._failing)
-                results.append(self._result(name, child, time.monotonic(), self._config.check_timeout_seconds + load_s))
+                    return [
+                        CheckResult("launch", CheckStatus.FAILED, f"Python cannot start: {error}")
+                    ]
+                child.send(
+                    "checks.suite.run",
+                    name,
+                    load_s,
+                    self._storage,
+                    len(self._gpus),
+                    name in self._failing,
+                )
+                results.append(
+                    self._result(
+                        name, child, time.monotonic(), self._config.check_timeout_seconds + load_s
+                    )
+                )
                 if results[-1].status is CheckStatus.UNKNOWN:
                     child.close()
                     child = None
         return results
 
-    def _all_reduce(self, name: str, rendezvous: Rendezvous, ranks: Sequence[int], size: int, address: str) -> CheckResult:
-        """Run ``ranks`` of an all-reduce with ``size`` ranks. ``address``: at which the others reach them."""
+    def _all_reduce(
+        self, name: str, rendezvous: Rendezvous, ranks: Sequence[int], size: int, address: str
+    ) -> CheckResult:
+        """Run ``ranks`` of an all-reduce with ``size`` ranks.
+
+        ``address``: at which the others reach them.
+        """
         if find_spec("torch") is None:
             return CheckResult(name, CheckStatus.SKIPPED, "PyTorch is not installed")
         stuck = self._stuck(name)
@@ -120,14 +162,32 @@ class CheckRunner:
             except OSError as error:
                 return CheckResult(name, CheckStatus.UNKNOWN, f"Python cannot start: {error}")
             for local, (rank, child) in enumerate(zip(ranks, children, strict=True)):
-                gpu, meeting = local if rendezvous.gpus else None, (rendezvous.host, rendezvous.port)
+                gpu, meeting = (
+                    local if rendezvous.gpus else None,
+                    (rendezvous.host, rendezvous.port),
+                )
                 # PyTorch tries twice to connect, and must give up before we do.
-                child.send("checks.torch_checks.all_reduce", meeting, rank, size, address, gpu, limit_s / 6, name in self._failing)
-            return combine_rank_results([self._result(name, child, began, limit_s) for child in children])
+                child.send(
+                    "checks.torch_checks.all_reduce",
+                    meeting,
+                    rank,
+                    size,
+                    address,
+                    gpu,
+                    limit_s / 6,
+                    name in self._failing,
+                )
+            return combine_rank_results(
+                [self._result(name, child, began, limit_s) for child in children]
+            )
 
     def _stuck(self, name: str) -> CheckResult | None:
         if name in self._killed and self._killed[name].alive:
-            return CheckResult(name, CheckStatus.UNKNOWN, "its last run still hangs in the kernel; reboot the node if this lasts")
+            return CheckResult(
+                name,
+                CheckStatus.UNKNOWN,
+                "its last run still hangs in the kernel; reboot the node if this lasts",
+            )
         return None
 
     def _result(self, name: str, child: ProbeProcess, began: float, limit_s: float) -> CheckResult:
@@ -144,10 +204,20 @@ class CheckRunner:
             result = CheckResult(name, CheckStatus.UNKNOWN, str(error))
         return replace(result, seconds=round(time.monotonic() - began, 2))
 
-    def _judged(self, name: str, message: str, gb_per_s: float | None = None, status: str = CheckStatus.PASSED) -> CheckResult:
+    def _judged(
+        self,
+        name: str,
+        message: str,
+        gb_per_s: float | None = None,
+        status: str = CheckStatus.PASSED,
+    ) -> CheckResult:
         if gb_per_s is None:
             return CheckResult(name, CheckStatus(status), message)
         minimum = self._config.minimum_gb_per_second.get(name, 0.0)
         if gb_per_s < minimum:
-            return CheckResult(name, CheckStatus.FAILED, f"reached {gb_per_s:.2f} GB/s, but the minimum is {minimum:g} GB/s")
+            return CheckResult(
+                name,
+                CheckStatus.FAILED,
+                f"reached {gb_per_s:.2f} GB/s, but the minimum is {minimum:g} GB/s",
+            )
         return CheckResult(name, CheckStatus.PASSED, f"{message} at {gb_per_s:.2f} GB/s")

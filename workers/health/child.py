@@ -1,4 +1,7 @@
-"""The program of a monitor's child process. It reads calls as JSON lines and answers each one. Few imports keep it small."""
+"""The program of a monitor's child process.
+
+It reads calls as JSON lines and answers each one. Few imports keep it small.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,9 @@ def main() -> None:
         function, arguments = json.loads(line)
         module, name = function.rsplit(".", 1)
         try:
-            answer = {"result": getattr(import_module(f"workers.health.{module}"), name)(*arguments)}
+            answer = {
+                "result": getattr(import_module(f"workers.health.{module}"), name)(*arguments)
+            }
         except Exception as error:
             answer = {"error": str(error).strip().partition("\n")[0][:300] or type(error).__name__}
         print(json.dumps(answer), file=answers, flush=True)

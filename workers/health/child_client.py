@@ -1,4 +1,7 @@
-"""Runs probes and checks in child processes. A broken driver or file system can hang or crash them, but not the monitor."""
+"""Runs probes and checks in child processes.
+
+A broken driver or file system can hang or crash them, but not the monitor.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ class ChildCallError(Exception):
 
 
 class ProbeProcess:
-    """A process that calls functions of this package, one at a time. It ends with its parent. Raises OSError if it cannot start."""
+    """A process that calls functions of this package, one at a time.
+
+    It ends with its parent. Raises OSError if it cannot start.
+    """
 
     def __init__(self, env: Mapping[str, str] | None = None) -> None:
         self._process = subprocess.Popen(
@@ -44,7 +50,10 @@ class ProbeProcess:
             self._calls.flush()
 
     def result(self, wait_s: float) -> Any:
-        """Return the result of the call. Raises CallFailed, ChildProcessError, or TimeoutError, after which you may ask again."""
+        """Return the result of the call.
+
+        Raises CallFailed, ChildProcessError, or TimeoutError, after which you may ask again.
+        """
         deadline = time.monotonic() + wait_s
         readable = select.poll()
         readable.register(self._answers, select.POLLIN)
@@ -54,7 +63,9 @@ class ProbeProcess:
             data = os.read(self._answers.fileno(), 1 << 16)
             if not data:
                 self.close()
-                raise ChildProcessError(f"its process ended with exit code {self._process.returncode}")
+                raise ChildProcessError(
+                    f"its process ended with exit code {self._process.returncode}"
+                )
             self._received += data
         answer = json.loads(self._received)
         self._received = b""
@@ -77,7 +88,10 @@ class ProbeProcess:
 
 
 class IsolatedProbe:
-    """Takes readings in a child process. A slow reading arrives at a later poll. After ``timeout_s``, we kill the child."""
+    """Takes readings in a child process.
+
+    A slow reading arrives at a later poll. After ``timeout_s``, we kill the child.
+    """
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
@@ -99,7 +113,10 @@ class IsolatedProbe:
             reading: ProbeReading = self._child.result(wait_s)
         except TimeoutError:
             if time.monotonic() - (self._asked_at or 0.0) >= self._timeout_s:
-                self._failed(f"no answer within {self._timeout_s:g} s", timeouts=self.status.get("timeouts", 0) + 1)
+                self._failed(
+                    f"no answer within {self._timeout_s:g} s",
+                    timeouts=self.status.get("timeouts", 0) + 1,
+                )
             return {}
         except (OSError, ChildCallError) as error:
             self._failed(str(error), timeouts=0)
@@ -116,7 +133,11 @@ class IsolatedProbe:
             self._child.send(function, *arguments)
 
     def _failed(self, error: str, timeouts: int) -> None:
-        self.status = {"failures": self.status.get("failures", 0) + 1, "timeouts": timeouts, "error": error}
+        self.status = {
+            "failures": self.status.get("failures", 0) + 1,
+            "timeouts": timeouts,
+            "error": error,
+        }
         self.close()
 
     def close(self) -> None:

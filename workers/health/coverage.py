@@ -8,10 +8,17 @@ WATCHED_BY = {"host": "CPU, memory and network links", "disks": "disks", "gpus":
 
 
 def list_unavailable_checks(reading: ProbeReading, has_torch: bool) -> tuple[str, ...]:
-    """Return "what: why" for each check that cannot work. ``reading``: the newest values of each signal."""
+    """Return "what: why" for each check that cannot work.
+
+    ``reading``: the newest values of each signal.
+    """
     probes = {probe["name"]: probe for probe in reading.get("probe", {}).values()}
     log = probes.get("kernel", {})
-    found = {what: probes[name]["error"] for name, what in WATCHED_BY.items() if probes.get(name, {}).get("failures")}
+    found = {
+        what: probes[name]["error"]
+        for name, what in WATCHED_BY.items()
+        if probes.get(name, {}).get("failures")
+    }
     error = _driver_error(reading)
     if error:
         found["GPUs"] = f"NVML error {error}"
@@ -20,7 +27,9 @@ def list_unavailable_checks(reading: ProbeReading, has_torch: bool) -> tuple[str
         if log["gpus_known"]:
             found["XIDs"] = f"{unreadable}, and NVML sends no events ({log['events_error']})"
         elif "events_error" in log:
-            found["XIDs while the server is down, or the idle node has a fault"] = f"{unreadable}, and NVML keeps no history"
+            found["XIDs while the server is down, or the idle node has a fault"] = (
+                f"{unreadable}, and NVML keeps no history"
+            )
         if "events_error" in log:
             found["NVSwitch faults, and the details of XIDs"] = unreadable
         found["disk errors and kernel stalls"] = unreadable
@@ -34,7 +43,9 @@ def list_unavailable_checks(reading: ProbeReading, has_torch: bool) -> tuple[str
 def misses_gpu_faults(reading: ProbeReading) -> bool:
     """Return whether the monitor cannot read the GPUs, or has no source of XIDs for them."""
     probes = reading.get("probe", {}).values()
-    return bool(_driver_error(reading)) or any(one.get("error") and (one["name"] == "gpus" or one.get("gpus_known")) for one in probes)
+    return bool(_driver_error(reading)) or any(
+        one.get("error") and (one["name"] == "gpus" or one.get("gpus_known")) for one in probes
+    )
 
 
 def _driver_error(reading: ProbeReading) -> str:

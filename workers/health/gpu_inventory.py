@@ -13,17 +13,31 @@ IN_USE_BYTES = 2 << 30  # more than the driver and this process take
 
 
 def inventory() -> dict[str, Any]:
-    """Return ``versions``, the ``variable`` that lists visible GPUs, the ``gpus`` in PyTorch's order, and the ``error`` of their start.
+    """Return ``versions``, the ``variable`` that lists visible GPUs, the ``gpus`` in PyTorch's
+    order, and the ``error`` of their start.
 
-    ``gpus`` is None if PyTorch is missing or built only for CPUs."""
+    ``gpus`` is None if PyTorch is missing or built only for CPUs.
+    """
     if find_spec("torch") is None:
-        return {"versions": {"torch": "not installed"}, "variable": NVIDIA.visible, "gpus": None, "error": ""}
+        return {
+            "versions": {"torch": "not installed"},
+            "variable": NVIDIA.visible,
+            "gpus": None,
+            "error": "",
+        }
     import torch
 
     vendor = next((row for row in VENDORS if getattr(torch.version, row.build)), NVIDIA)
-    versions = {"torch": str(torch.__version__), vendor.build.upper(): getattr(torch.version, vendor.build), "NCCL": None, "driver": None}
+    versions = {
+        "torch": str(torch.__version__),
+        vendor.build.upper(): getattr(torch.version, vendor.build),
+        "NCCL": None,
+        "driver": None,
+    }
     with suppress(OSError):
-        versions["driver"] = Path("/sys/module", vendor.kernel_module, "version").read_text().strip()
+        versions["driver"] = (
+            Path("/sys/module", vendor.kernel_module, "version").read_text().strip()
+        )
     if torch.distributed.is_available() and torch.distributed.is_nccl_available():
         versions["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
     found = {"versions": versions, "variable": vendor.visible, "gpus": None, "error": ""}

@@ -33,7 +33,11 @@ def check_monitoring(gpus: int | None) -> str:
     unavailable = list_unavailable_checks(device.latest, find_spec("torch") is not None)
     text = f"cannot check {'; '.join(unavailable)}" if unavailable else "all health checks can work"
     if gpus != 0 and misses_gpu_faults(device.latest):
-        raise AdmissionError(text, "GPU faults go unseen: make sure that the driver works, and let KeepStep's user read /dev/kmsg")
+        raise AdmissionError(
+            text,
+            "GPU faults go unseen: make sure that the driver works, "
+            "and let KeepStep's user read /dev/kmsg",
+        )
     return text
 
 

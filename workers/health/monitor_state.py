@@ -11,7 +11,9 @@ from workers.health.tracking import ConditionOnset, HealthState
 
 @dataclass(frozen=True)
 class MonitorState:
-    """A recorded device has a state of its own, so that a drill neither hides nor erases a real fault."""
+    """A recorded device has a state of its own, so that a drill neither hides nor erases a real
+    fault.
+    """
 
     real: HealthState = field(default_factory=HealthState)
     recorded: HealthState = field(default_factory=HealthState)
@@ -20,14 +22,26 @@ class MonitorState:
 
 
 def dump_monitor_state(memory: MonitorState) -> str:
-    return json.dumps(vars(memory) | {"real": _encode_state(memory.real), "recorded": _encode_state(memory.recorded)}, sort_keys=True)
+    return json.dumps(
+        vars(memory)
+        | {"real": _encode_state(memory.real), "recorded": _encode_state(memory.recorded)},
+        sort_keys=True,
+    )
 
 
 def load_monitor_state(text: str) -> MonitorState:
-    """Return what ``dump_monitor_state`` wrote. Other text gives an empty memory: a monitor that starts over is better than none."""
+    """Return what ``dump_monitor_state`` wrote.
+
+    Other text gives an empty memory: a monitor that starts over is better than none.
+    """
     try:
         plain = json.loads(text)
-        return MonitorState(_decode_state(plain["real"]), _decode_state(plain["recorded"]), plain["recording"], plain["playing_since"])
+        return MonitorState(
+            _decode_state(plain["real"]),
+            _decode_state(plain["recorded"]),
+            plain["recording"],
+            plain["playing_since"],
+        )
     except (ValueError, KeyError, TypeError):
         return MonitorState()
 
@@ -48,5 +62,11 @@ def _decode_state(plain: dict[str, Any]) -> HealthState:
     onsets = {(name, subject): ConditionOnset(**found) for name, subject, found in plain["onsets"]}
     events = {(name, subject): tuple(times) for name, subject, times in plain["events"]}
     return HealthState(
-        plain["boot_id"], plain["last_line"], tuple(plain["slots"]), plain["inventory"], onsets, events, plain.get("from_nvml", {})
+        plain["boot_id"],
+        plain["last_line"],
+        tuple(plain["slots"]),
+        plain["inventory"],
+        onsets,
+        events,
+        plain.get("from_nvml", {}),
     )

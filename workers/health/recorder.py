@@ -15,7 +15,10 @@ from workers.health.tracking import KernelLogLine
 
 
 def record_device(config: HealthConfig, seconds: float) -> Iterator[dict[str, Any]]:
-    """Yield a frame for each poll that finds a change. Polls at least until every probe has had its chance."""
+    """Yield a frame for each poll that finds a change.
+
+    Polls at least until every probe has had its chance.
+    """
     before: dict[str, Any] = {"hanging_probes": []}
     began = time.monotonic()
     at = 0.0
@@ -35,13 +38,24 @@ def record_device(config: HealthConfig, seconds: float) -> Iterator[dict[str, An
 
 
 def _as_frame(reading: signals.ProbeReading) -> dict[str, Any]:
-    frame: dict[str, Any] = {name: one[""] if name in WHOLE_NODE else one for name, one in reading.items() if name != "probe"}
+    frame: dict[str, Any] = {
+        name: one[""] if name in WHOLE_NODE else one
+        for name, one in reading.items()
+        if name != "probe"
+    }
     if "gpu" in frame:
         frame["gpu"] = {int(index): values for index, values in frame["gpu"].items()}
-    return frame | {"hanging_probes": [probe["name"] for probe in reading["probe"].values() if probe.get("timeouts")]}
+    return frame | {
+        "hanging_probes": [
+            probe["name"] for probe in reading["probe"].values() if probe.get("timeouts")
+        ]
+    }
 
 
 def _matters(line: KernelLogLine, config: HealthConfig) -> bool:
     """Keep only lines that a rule reads. The rest of the log may be private."""
     signal = signals.parse_log_signal(line.text, ())
-    return any(rule.signal == signal.name and passes_all_tests(signal, rule.when) for rule in config.rules.values())
+    return any(
+        rule.signal == signal.name and passes_all_tests(signal, rule.when)
+        for rule in config.rules.values()
+    )

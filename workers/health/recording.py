@@ -1,4 +1,7 @@
-"""A recorded device: what NVML, the kernel log and the host say over time. Pure. docs/reference/node-health.md describes the file."""
+"""A recorded device: what NVML, the kernel log and the host say over time.
+
+Pure. docs/reference/node-health.md describes the file.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,9 @@ class Frame:
     def changes(self) -> dict[str, dict[str, FrameValues | None]]:
         """The changed values, by signal and subject."""
         gpus = {str(index): values for index, values in self.gpu.items()}
-        return {"gpu": gpus, "disk": self.disk, "link": self.link} | {name: {"": getattr(self, name)} for name in WHOLE_NODE}
+        return {"gpu": gpus, "disk": self.disk, "link": self.link} | {
+            name: {"": getattr(self, name)} for name in WHOLE_NODE
+        }
 
 
 @dataclass(frozen=True)
@@ -61,26 +66,45 @@ def play_back_until(recording: Recording, at: float) -> PlaybackState:
     """Return the device ``at`` seconds after the start. After the last frame, it stays as it is."""
     past = [frame for frame in recording.frames if frame.at <= at]
     booted_at = max((frame.at for frame in past if frame.reboot), default=-UPTIME_S)
-    reading = reduce(apply_merge_patch, (frame.changes for frame in (Frame(0), *past)), FrameValues())
+    reading = reduce(
+        apply_merge_patch, (frame.changes for frame in (Frame(0), *past)), FrameValues()
+    )
     driver = reading["driver"][""]
     if not driver.setdefault("error", ""):
         driver.setdefault("gpus", len(reading["gpu"]))
-    logged = [(at - frame.at, text) for frame in past if frame.at >= booted_at for text in frame.kernel]
-    hanging = next((frame.hanging_probes for frame in reversed(past) if frame.hanging_probes is not None), ())
-    failing = next((frame.failing_checks for frame in reversed(past) if frame.failing_checks is not None), ())
+    logged = [
+        (at - frame.at, text) for frame in past if frame.at >= booted_at for text in frame.kernel
+    ]
+    hanging = next(
+        (frame.hanging_probes for frame in reversed(past) if frame.hanging_probes is not None), ()
+    )
+    failing = next(
+        (frame.failing_checks for frame in reversed(past) if frame.failing_checks is not None), ()
+    )
     return PlaybackState(
-        reading, [KernelLogLine(number, *line) for number, line in enumerate(logged)], str(booted_at), at - booted_at, hanging, failing
+        reading,
+        [KernelLogLine(number, *line) for number, line in enumerate(logged)],
+        str(booted_at),
+        at - booted_at,
+        hanging,
+        failing,
     )
 
 
 def apply_merge_patch(target: object, changes: FrameValues) -> FrameValues:
     """Apply changes as in JSON Merge Patch (RFC 7396)."""
     old = target if isinstance(target, dict) else {}
-    merged = old | {key: apply_merge_patch(old.get(key), value) if isinstance(value, dict) else value for key, value in changes.items()}
+    merged = old | {
+        key: apply_merge_patch(old.get(key), value) if isinstance(value, dict) else value
+        for key, value in changes.items()
+    }
     return {key: value for key, value in merged.items() if value is not None}
 
 
 def make_merge_patch(old: FrameValues, new: FrameValues) -> FrameValues:
     """Return the changes with which ``apply_merge_patch`` turns ``old`` into ``new``."""
     changed = {key: new.get(key) for key in old | new if old.get(key) != new.get(key)}
-    return {key: make_merge_patch(old.get(key, {}), value) if isinstance(value, dict) else value for key, value in changed.items()}
+    return {
+        key: make_merge_patch(old.get(key, {}), value) if isinstance(value, dict) else value
+        for key, value in changed.items()
+    }

@@ -1,4 +1,7 @@
-"""What a health rule is, and when a signal meets it. The rules themselves are in ``rules.toml``. Pure."""
+"""What a health rule is, and when a signal meets it.
+
+The rules themselves are in ``rules.toml``. Pure.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +27,16 @@ class HealthSignal:
     values: Mapping[str, Any]
 
     def fill(self, template: str) -> str:
-        return template.format_map(defaultdict(lambda: "unknown", self.values, subject=self.subject))
+        return template.format_map(
+            defaultdict(lambda: "unknown", self.values, subject=self.subject)
+        )
 
 
 @dataclass(frozen=True)
 class Rule:
-    """One row of the table: signal → condition → action. docs/reference/node-health.md explains the fields."""
+    """One row of the table: signal → condition → action. docs/reference/node-health.md explains the
+    fields.
+    """
 
     signal: str
     when: dict[str, ValueTest]
@@ -66,13 +73,20 @@ class HealthConfig:
 
 
 def passes_all_tests(signal: HealthSignal, tests: Mapping[str, ValueTest]) -> bool | None:
-    """Return whether the signal passes all tests; None: that depends on a value that could not be read."""
-    results = {passes_test(signal.values[name], test) if name in signal.values else None for name, test in tests.items()}
+    """Return whether the signal passes all tests; None: that depends on a value that could not be
+    read.
+    """
+    results = {
+        passes_test(signal.values[name], test) if name in signal.values else None
+        for name, test in tests.items()
+    }
     return False if False in results else None if None in results else True
 
 
 def passes_test(value: Any, test: ValueTest) -> bool:
-    """Apply a test: a value, a list of values, a comparison such as "< 5", or "~ " and a regular expression."""
+    """Apply a test: a value, a list of values, a comparison such as "< 5", or "~ " and a regular
+    expression.
+    """
     if isinstance(test, list):
         return value in test
     sign, _, operand = str(test).partition(" ")

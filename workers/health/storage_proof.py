@@ -1,8 +1,11 @@
-"""Proves that a node and the server use the same storage. One side writes a file with a new name, and the other answers with a second one.
+"""Proves that a node and the server use the same storage.
+
+One side writes a file with a new name, and the other answers with a second one.
 
 - A copy of the storage lacks the first file, and a read-only mount refuses the second.
 - Neither side looks for a name before it exists, so NFS cannot have cached that it is missing.
-- The side that begins removes both files. No folder is created, because that would hide a missing mount.
+- The side that begins removes both files. No folder is created, because that would hide a missing
+  mount.
 """
 
 from __future__ import annotations
@@ -32,9 +35,11 @@ class StorageUnusable(Exception):
 
 
 def challenge_peer(url: str, ask: Callable[[str], str | None]) -> str | None:
-    """Return why the other side does not share the storage; None: it does. ``ask`` takes a nonce, and returns that side's ``respond``.
+    """Return why the other side does not share the storage; None: it does.
 
-    Raises StorageUnusable, and what ``ask`` raises."""
+    ``ask`` takes a nonce, and returns that side's ``respond``. Raises StorageUnusable, and what
+    ``ask`` raises.
+    """
     nonce = secrets.token_hex(16)
     question, reply = _names(nonce)
     _use(_write, url, question)
@@ -47,7 +52,10 @@ def challenge_peer(url: str, ask: Callable[[str], str | None]) -> str | None:
 
 
 def respond(url: str, nonce: str) -> str | None:
-    """Answer the other side's ``challenge_peer``. Return why that is not possible; None: done. Raises ValueError for a malformed nonce."""
+    """Answer the other side's ``challenge_peer``.
+
+    Return why that is not possible; None: done. Raises ValueError for a malformed nonce.
+    """
     question, reply = _names(nonce)
     try:
         if not _use(_exists, url, question):
@@ -59,7 +67,10 @@ def respond(url: str, nonce: str) -> str | None:
 
 
 def respond_in_child(url: str, nonce: str) -> str | None:
-    """Like ``respond``, for a Ray worker that may become a job's agent. It must keep neither the node's login nor a thread that hangs."""
+    """Like ``respond``, for a Ray worker that may become a job's agent.
+
+    It must keep neither the node's login nor a thread that hangs.
+    """
     with closing(ProbeProcess()) as child:
         child.send("storage_proof.respond", url, nonce)
         why: str | None = child.result(CHILD_S)
@@ -74,7 +85,10 @@ def require_writable(url: str) -> None:
 
 
 def check_storage(url: str, ask_server: Callable[[str], str | None]) -> str:
-    """Check on a node that it shares the server's storage. ``ask_server``: see ``challenge_peer``. Raises Problem."""
+    """Check on a node that it shares the server's storage.
+
+    ``ask_server``: see ``challenge_peer``. Raises Problem.
+    """
     try:
         why = challenge_peer(url, ask_server)
     except StorageUnusable as error:
@@ -82,15 +96,20 @@ def check_storage(url: str, ask_server: Callable[[str], str | None]) -> str:
     if why == OTHER_FILES:
         raise build_not_shared_error(url, why)
     if why:
-        raise AdmissionError(f"the server cannot use its storage {url} ({why})", "run `keepstep doctor` on the server")
+        raise AdmissionError(
+            f"the server cannot use its storage {url} ({why})",
+            "run `keepstep doctor` on the server",
+        )
     return f"{url} is shared with the server"
 
 
 @contextmanager
 def leave_pledge(url: str) -> Iterator[str]:
-    """Yield a secret that shows ``check_pledge`` that we can write in the storage. Raises StorageUnusable.
+    """Yield a secret that shows ``check_pledge`` that we can write in the storage.
 
-    The file is named after its hash, so whoever can only list the storage learns nothing."""
+    Raises StorageUnusable. The file is named after its hash, so whoever can only list the storage
+    learns nothing.
+    """
     secret = secrets.token_hex(16)
     _use(_write, url, _name_pledge(secret))
     try:
@@ -101,7 +120,10 @@ def leave_pledge(url: str) -> Iterator[str]:
 
 
 def check_pledge(url: str, secret: str) -> str:
-    """Check on the server that the sender of ``secret`` has written in the storage. Raises Problem, StorageUnusable."""
+    """Check on the server that the sender of ``secret`` has written in the storage.
+
+    Raises Problem, StorageUnusable.
+    """
     if not _use(_is_file, url, _name_pledge(secret)):
         raise build_not_shared_error(url, OTHER_FILES)
     return f"the machine can write in {url}"
@@ -113,9 +135,14 @@ def _name_pledge(secret: str) -> str:
 
 def build_not_shared_error(url: str, why: str) -> AdmissionError:
     if local_path(url) is None:
-        remedy = "give KeepStep on this machine the server's credentials and endpoint for that bucket"
+        remedy = (
+            "give KeepStep on this machine the server's credentials and endpoint for that bucket"
+        )
     else:
-        remedy = "mount it at that path, writable for KeepStep's user, or give the server a shared folder or a bucket as its storage"
+        remedy = (
+            "mount it at that path, writable for KeepStep's user, "
+            "or give the server a shared folder or a bucket as its storage"
+        )
     return AdmissionError(f"the storage {url} is not shared with this machine ({why})", remedy)
 
 
@@ -129,7 +156,11 @@ def _use(function: Callable[[str, str], T], url: str, name: str) -> T:
     try:
         return _calls.wait(function, url, name, limit_s=ANSWER_S)
     except Exception as error:  # each kind of storage has its own errors
-        why = getattr(error, "strerror", None) or str(error).partition("\n")[0] or type(error).__name__
+        why = (
+            getattr(error, "strerror", None)
+            or str(error).partition("\n")[0]
+            or type(error).__name__
+        )
         raise StorageUnusable(why[:200]) from error
 
 

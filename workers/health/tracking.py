@@ -1,8 +1,10 @@
 """Decides when conditions begin and end: (state, one poll, rules) → next state. Pure.
 
-- A polled signal must meet its rule for several polls in a row, and miss it for several before the condition ends.
+- A polled signal must meet its rule for several polls in a row, and miss it for several before the
+  condition ends.
 - A signal that cannot be read neither begins nor ends a condition.
-- A line of the kernel log counts once, also if the next monitor reads it again, or if NVML has reported its XID before.
+- A line of the kernel log counts once, also if the next monitor reads it again, or if NVML has
+  reported its XID before.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ BURST_S = 180.0  # lines that follow each other sooner count as one event
 OLD_LINE_S = 300.0
 EVIDENCE_CHARS = 300
 BLOCKING = (HealthAction.CORDON, HealthAction.DRAIN)
-SEVERITIES = {HealthAction.RECORD: Severity.INFO, HealthAction.WARN: Severity.WARNING} | dict.fromkeys(BLOCKING, Severity.CRITICAL)
+SEVERITIES = {
+    HealthAction.RECORD: Severity.INFO,
+    HealthAction.WARN: Severity.WARNING,
+} | dict.fromkeys(BLOCKING, Severity.CRITICAL)
 HealthRules = Mapping[str, Rule]
 ConditionKey = tuple[str, str]  # condition type, subject
 
@@ -35,7 +40,10 @@ class KernelLogLine:
 
 @dataclass(frozen=True)
 class HealthPoll:
-    """``reading`` has only the signals that were read this time. ``unreadable``: signals whose probe fails. ``lines``: None if unread."""
+    """``reading`` has only the signals that were read this time.
+
+    ``unreadable``: signals whose probe fails. ``lines``: None if unread.
+    """
 
     now: float
     boot_id: str
@@ -59,7 +67,10 @@ class ConditionOnset:
 
 @dataclass(frozen=True)
 class HealthState:
-    """What is known about a node. The last two fields change with every poll, so they are not stored."""
+    """What is known about a node.
+
+    The last two fields change with every poll, so they are not stored.
+    """
 
     boot_id: str = ""
     last_line: int | None = None  # lines up to this number are dealt with
@@ -90,13 +101,20 @@ def apply_poll(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Heal
             seen = {signal.subject: signal for signal in polled if signal.name == rule.signal}
             for subject in {*seen, *held, *(subject for kind, subject in streaks if kind == name)}:
                 key = (name, subject)
-                found, streaks[key] = _step(rule, onsets.pop(key, None), streaks.get(key, 0), seen.get(subject), poll)
+                found, streaks[key] = _step(
+                    rule, onsets.pop(key, None), streaks.get(key, 0), seen.get(subject), poll
+                )
                 onsets |= {key: found} if found else {}
         elif rule.signal in poll.unreadable or (rule.signal == "gpu" and "driver" in poll.reading):
             # Or NVML answered with an error.
             streaks = {key: polls for key, polls in streaks.items() if key[0] != name}
-            onsets |= {(name, subject): replace(onsets[name, subject], unknown=rule.latch == "no") for subject in held}
-    return replace(state, onsets=onsets, streaks={key: polls for key, polls in streaks.items() if polls})
+            onsets |= {
+                (name, subject): replace(onsets[name, subject], unknown=rule.latch == "no")
+                for subject in held
+            }
+    return replace(
+        state, onsets=onsets, streaks={key: polls for key, polls in streaks.items() if polls}
+    )
 
 
 def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> HealthState:
@@ -106,7 +124,12 @@ def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> Healt
     # On a node that we know, every line of the new boot is news.
     last_line = -1 if state.boot_id else None
     return HealthState(
-        boot_id, last_line, state.slots, state.inventory, onsets, {key: at for key, at in state.events.items() if key[0] in kept}
+        boot_id,
+        last_line,
+        state.slots,
+        state.inventory,
+        onsets,
+        {key: at for key, at in state.events.items() if key[0] in kept},
     )
 
 
@@ -117,17 +140,28 @@ def _derive(state: HealthState, poll: HealthPoll) -> tuple[HealthState, list[Hea
     rated = []
     for signal in signals.extract_signals(poll.reading, state.slots):
         before, uptime_s = previous.get((signal.name, signal.subject), (None, 0.0))
-        rated.append(signal if before is None else signals.with_rates(signal, before, poll.uptime_s - uptime_s))
+        rated.append(
+            signal
+            if before is None
+            else signals.with_rates(signal, before, poll.uptime_s - uptime_s)
+        )
         previous[signal.name, signal.subject] = (signal, poll.uptime_s)
     compared, inventory = signals.with_shortfalls(rated, state.inventory)
     return replace(state, inventory=inventory, previous=previous), compared
 
 
 def renumber_gpus(state: HealthState, slots: tuple[str, ...]) -> HealthState:
-    """Return the state for other ``slots``, such as a new pod's. What we know about a GPU follows its PCI address."""
+    """Return the state for other ``slots``, such as a new pod's.
+
+    What we know about a GPU follows its PCI address.
+    """
     if slots == state.slots:
         return state
-    names = {signals.name_gpu(pci, state.slots): signals.name_gpu(pci, slots) for pci in (*state.slots, *slots) if pci}
+    names = {
+        signals.name_gpu(pci, state.slots): signals.name_gpu(pci, slots)
+        for pci in (*state.slots, *slots)
+        if pci
+    }
 
     def move(key: ConditionKey) -> ConditionKey:
         return key[0], names.get(key[1], key[1])
@@ -141,7 +175,10 @@ def renumber_gpus(state: HealthState, slots: tuple[str, ...]) -> HealthState:
         state,
         slots=slots,
         inventory={keys.get(key, key): most for key, most in state.inventory.items()},
-        onsets={move(key): replace(one, message=one.message.replace(key[1], move(key)[1])) for key, one in state.onsets.items()},
+        onsets={
+            move(key): replace(one, message=one.message.replace(key[1], move(key)[1]))
+            for key, one in state.onsets.items()
+        },
         events={move(key): times for key, times in state.events.items()},
         streaks={move(key): polls for key, polls in state.streaks.items()},
         previous={move(key): before for key, before in state.previous.items()},
@@ -149,9 +186,16 @@ def renumber_gpus(state: HealthState, slots: tuple[str, ...]) -> HealthState:
 
 
 def _step(
-    rule: Rule, found: ConditionOnset | None, streak: int, signal: HealthSignal | None, poll: HealthPoll
+    rule: Rule,
+    found: ConditionOnset | None,
+    streak: int,
+    signal: HealthSignal | None,
+    poll: HealthPoll,
 ) -> tuple[ConditionOnset | None, int]:
-    """Return the onset and the streak of one rule for one subject. ``signal``: None if the subject is gone."""
+    """Return the onset and the streak of one rule for one subject.
+
+    ``signal``: None if the subject is gone.
+    """
     if found is None:
         if signal is None or not passes_all_tests(signal, rule.when):
             return None, 0
@@ -159,7 +203,10 @@ def _step(
         return (_onset(rule, signal, poll.now), 0) if begins else (None, streak + 1)
     if rule.latch != "no":
         return found, 0
-    holds = signal is not None and (passes_all_tests(signal, rule.when) or passes_all_tests(signal, rule.stays_while or rule.when))
+    holds = signal is not None and (
+        passes_all_tests(signal, rule.when)
+        or passes_all_tests(signal, rule.stays_while or rule.when)
+    )
     if holds is not False:
         return replace(found, unknown=holds is None), 0
     return (None, 0) if streak + 1 >= GOOD_POLLS else (found, streak + 1)
@@ -168,7 +215,10 @@ def _step(
 def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> HealthState:
     """Count new lines of the kernel log, and end conditions whose lines have left their window."""
     windows = {name: rule.window_seconds for name, rule in rules.items()}
-    events = {key: tuple(at for at in times if poll.now - at < windows.get(key[0], 0)) for key, times in state.events.items()}
+    events = {
+        key: tuple(at for at in times if poll.now - at < windows.get(key[0], 0))
+        for key, times in state.events.items()
+    }
     onsets = dict(state.onsets)
     last_line = state.last_line
     lines = poll.lines or ()
@@ -176,7 +226,10 @@ def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Hea
         last_line = max((line.number for line in lines if line.age_s > OLD_LINE_S), default=-1)
     unread = (line for line in lines if last_line is not None and line.number > last_line)
     new = {line.text: line.number for line in unread if not _came_from_nvml(line, state, poll)}
-    state = replace(state, from_nvml=state.from_nvml | {_xid_key(text): poll.uptime_s for text in poll.xid_events})
+    state = replace(
+        state,
+        from_nvml=state.from_nvml | {_xid_key(text): poll.uptime_s for text in poll.xid_events},
+    )
     for text, number in (*new.items(), *((text, None) for text in poll.xid_events)):
         signal = signals.parse_log_signal(text, state.slots)
         for name, rule in _rules_for(signal, rules).items():
@@ -187,9 +240,22 @@ def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Hea
                 times = events[key] = (*times, poll.now)[-rule.count :]
             if len(times) >= rule.count:
                 onsets.setdefault(key, _onset(rule, signal, poll.now))
-    expiring = {name: rule.count for name, rule in rules.items() if rule.signal in EVENTS and rule.latch == "no"}
-    onsets = {key: found for key, found in onsets.items() if len(events.get(key, ())) >= expiring.get(key[0], 0)}
-    return replace(state, last_line=last_line, onsets=onsets, events={key: times for key, times in events.items() if times})
+    expiring = {
+        name: rule.count
+        for name, rule in rules.items()
+        if rule.signal in EVENTS and rule.latch == "no"
+    }
+    onsets = {
+        key: found
+        for key, found in onsets.items()
+        if len(events.get(key, ())) >= expiring.get(key[0], 0)
+    }
+    return replace(
+        state,
+        last_line=last_line,
+        onsets=onsets,
+        events={key: times for key, times in events.items() if times},
+    )
 
 
 def _came_from_nvml(line: KernelLogLine, state: HealthState, poll: HealthPoll) -> bool:
@@ -203,20 +269,43 @@ def _xid_key(text: str) -> str:
 
 
 def _rules_for(signal: HealthSignal, rules: HealthRules) -> HealthRules:
-    met = {name: rule for name, rule in rules.items() if rule.signal == signal.name and passes_all_tests(signal, rule.when)}
+    met = {
+        name: rule
+        for name, rule in rules.items()
+        if rule.signal == signal.name and passes_all_tests(signal, rule.when)
+    }
     explained = any(rule.enforce and not rule.fallback for rule in met.values())
     return {name: rule for name, rule in met.items() if not (rule.fallback and explained)}
 
 
 def _onset(rule: Rule, signal: HealthSignal, now: float) -> ConditionOnset:
-    values = " ".join(f"{name}={signal.values[name]}" for name in (*rule.when, "pci", "uuid") if name in signal.values)
-    return ConditionOnset(now, signal.fill(rule.reason), signal.fill(rule.message), signal.values.get("line", values)[:EVIDENCE_CHARS])
+    values = " ".join(
+        f"{name}={signal.values[name]}"
+        for name in (*rule.when, "pci", "uuid")
+        if name in signal.values
+    )
+    return ConditionOnset(
+        now,
+        signal.fill(rule.reason),
+        signal.fill(rule.message),
+        signal.values.get("line", values)[:EVIDENCE_CHARS],
+    )
 
 
-def clear_conditions(state: HealthState, condition_type: str | None, rules: HealthRules) -> HealthState:
-    """End conditions of one type, or all. If one was about missing hardware, the node as it is now becomes the standard."""
+def clear_conditions(
+    state: HealthState, condition_type: str | None, rules: HealthRules
+) -> HealthState:
+    """End conditions of one type, or all.
+
+    If one was about missing hardware, the node as it is now becomes the standard.
+    """
     ended = {key for key in state.onsets if condition_type in (None, key[0])}
-    accepted = {signals.inventory_key(value, subject) for name, subject in ended if name in rules for value in rules[name].when}
+    accepted = {
+        signals.inventory_key(value, subject)
+        for name, subject in ended
+        if name in rules
+        for value in rules[name].when
+    }
     return replace(
         state,
         slots=() if signals.inventory_key("gpus_missing", "") in accepted else state.slots,
@@ -228,9 +317,20 @@ def clear_conditions(state: HealthState, condition_type: str | None, rules: Heal
 
 
 def list_conditions(state: HealthState, rules: HealthRules) -> list[Condition]:
-    """Return the conditions that hold. If the driver names a recovery action for a GPU, it decides about that GPU's XIDs."""
-    held = [(name, subject, found, rules[name]) for (name, subject), found in sorted(state.onsets.items()) if name in rules]
-    overruling = {subject: rule for _, subject, _, rule in sorted(held, key=lambda one: one[2].since) if rule.overrules and rule.enforce}
+    """Return the conditions that hold.
+
+    If the driver names a recovery action for a GPU, it decides about that GPU's XIDs.
+    """
+    held = [
+        (name, subject, found, rules[name])
+        for (name, subject), found in sorted(state.onsets.items())
+        if name in rules
+    ]
+    overruling = {
+        subject: rule
+        for _, subject, _, rule in sorted(held, key=lambda one: one[2].since)
+        if rule.overrules and rule.enforce
+    }
     listed = []
     for name, subject, found, rule in held:
         deciding = overruling.get(subject, rule) if rule.signal == "xid" else rule
@@ -256,9 +356,25 @@ def list_conditions(state: HealthState, rules: HealthRules) -> list[Condition]:
 
 def has_pending_fault(state: HealthState, rules: HealthRules) -> bool:
     """Return whether a signal is bad that will take the node out if it lasts."""
-    return any(rules[key[0]].enforce and rules[key[0]].action in BLOCKING for key in state.streaks.keys() - state.onsets.keys())
+    return any(
+        rules[key[0]].enforce and rules[key[0]].action in BLOCKING
+        for key in state.streaks.keys() - state.onsets.keys()
+    )
 
 
 def make_warning(condition_type: str, message: str, since: float, remedy: str) -> Condition:
-    """Return a condition about the monitoring itself. It proves no fault of the node, so it only warns."""
-    return Condition(condition_type, "", ConditionStatus.TRUE, condition_type, message, since, Severity.WARNING, HealthAction.WARN, remedy)
+    """Return a condition about the monitoring itself.
+
+    It proves no fault of the node, so it only warns.
+    """
+    return Condition(
+        condition_type,
+        "",
+        ConditionStatus.TRUE,
+        condition_type,
+        message,
+        since,
+        Severity.WARNING,
+        HealthAction.WARN,
+        remedy,
+    )

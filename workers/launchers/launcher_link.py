@@ -1,6 +1,7 @@
 """The agent's side of a launcher: its process and the socket for orders and answers.
 
-We call ``on_exit`` once per start, when the launcher closes its socket. It does so at its death at the latest.
+We call ``on_exit`` once per start, when the launcher closes its socket. It does so at its death at
+the latest.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ from workers.preparation.runtime import PreparedRuntime
 from workers.system.processes import AGENT_MARK
 
 
-def _start_cold(runtime: PreparedRuntime, link: socket.socket, request: StartLauncher) -> subprocess.Popen[bytes]:
+def _start_cold(
+    runtime: PreparedRuntime, link: socket.socket, request: StartLauncher
+) -> subprocess.Popen[bytes]:
     with open(request.errors, "ab") as log:
         return subprocess.Popen(
             runtime.command(*launcher_arguments(link.fileno(), Path(request.config))),
@@ -47,7 +50,10 @@ def _start_cold(runtime: PreparedRuntime, link: socket.socket, request: StartLau
 
 
 def read_report(data: bytes) -> LauncherReport:
-    """Decode a launcher's report. An invalid one, or one of another version, becomes the problem that prevents the start."""
+    """Decode a launcher's report.
+
+    An invalid one, or one of another version, becomes the problem that prevents the start.
+    """
     try:
         return decode_untrusted(data, LauncherReport)
     except ProtocolVersionError as mismatch:
@@ -59,7 +65,9 @@ def read_report(data: bytes) -> LauncherReport:
 class LauncherLink:
     """``on_report`` gets each report, ``on_exit`` the launcher's exit code."""
 
-    def __init__(self, on_report: Callable[[LauncherReport], None], on_exit: Callable[[int], None]) -> None:
+    def __init__(
+        self, on_report: Callable[[LauncherReport], None], on_exit: Callable[[int], None]
+    ) -> None:
         self._on_report = on_report
         self._on_exit = on_exit
         self._socket: socket.socket | None = None
@@ -73,8 +81,18 @@ class LauncherLink:
     def is_open(self) -> bool:
         return self._socket is not None
 
-    def start(self, runtime: PreparedRuntime, config: LauncherConfig, env: dict[str, str], warm: WarmLauncher | None, project: str) -> None:
-        """Start the launcher in ``config.cwd``, as a fork of ``warm`` if possible. Raises OSError."""
+    def start(
+        self,
+        runtime: PreparedRuntime,
+        config: LauncherConfig,
+        env: dict[str, str],
+        warm: WarmLauncher | None,
+        project: str,
+    ) -> None:
+        """Start the launcher in ``config.cwd``, as a fork of ``warm`` if possible.
+
+        Raises OSError.
+        """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in (ours, theirs):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
@@ -83,7 +101,10 @@ class LauncherLink:
         files.launcher_config().touch(mode=0o600)
         files.launcher_config().write_bytes(encode_message(config))
         request = StartLauncher(
-            env | {AGENT_MARK: str(os.getpid())}, config.cwd, str(files.launcher_config()), str(files.launcher_output())
+            env | {AGENT_MARK: str(os.getpid())},
+            config.cwd,
+            str(files.launcher_config()),
+            str(files.launcher_output()),
         )
         self.process = self.not_warm = None
         if warm is None or warm.runtime != runtime:
@@ -96,7 +117,9 @@ class LauncherLink:
         self._closed.clear()
         asyncio.get_running_loop().add_reader(ours.fileno(), self._receive)
 
-    async def _start_warm(self, warm: WarmLauncher, theirs: socket.socket, request: StartLauncher, project: str) -> None:
+    async def _start_warm(
+        self, warm: WarmLauncher, theirs: socket.socket, request: StartLauncher, project: str
+    ) -> None:
         try:
             self.process = await warm.fork(theirs, request, project)
             self.not_warm = self.process.not_warm
@@ -107,7 +130,10 @@ class LauncherLink:
                 self.process = _start_cold(warm.runtime, theirs, request)
 
     def send(self, order: LauncherOrder, fds: tuple[int, ...] = ()) -> None:
-        """Send an order, or queue it until the launcher can take it. Raises ConnectionError if the launcher is gone."""
+        """Send an order, or queue it until the launcher can take it.
+
+        Raises ConnectionError if the launcher is gone.
+        """
         if self._socket is None:
             raise ConnectionError("the launcher has exited")
         message = encode_message(order)
@@ -136,7 +162,10 @@ class LauncherLink:
             asyncio.get_running_loop().remove_writer(self._socket.fileno())
 
     async def kill(self, wait_s: float) -> list[int]:
-        """Kill a launcher that does not respond, and its ranks with it. Returns its pid if it does not end."""
+        """Kill a launcher that does not respond, and its ranks with it.
+
+        Returns its pid if it does not end.
+        """
         process = self.process
         assert process is not None
         process.kill()
@@ -145,7 +174,10 @@ class LauncherLink:
         return [process.pid] if self.is_open and self.process is process else []
 
     def close(self) -> None:
-        """Close the socket, which makes the launcher end itself and its children. Waits for that."""
+        """Close the socket, which makes the launcher end itself and its children.
+
+        Waits for that.
+        """
         if self._starting is not None:
             self._starting.cancel()
         self._close_socket()

@@ -45,8 +45,13 @@ _RANK_ONLY = frozenset(
 )
 
 
-def node_environment(base: Mapping[str, str], runtime: PreparedRuntime = NODE_RUNTIME) -> dict[str, str]:
-    """Return the part of a launcher's environment that is the same for all jobs of a runtime. ``base``: that of a Ray worker."""
+def node_environment(
+    base: Mapping[str, str], runtime: PreparedRuntime = NODE_RUNTIME
+) -> dict[str, str]:
+    """Return the part of a launcher's environment that is the same for all jobs of a runtime.
+
+    ``base``: that of a Ray worker.
+    """
     env = {k: v for k, v in base.items() if not k.startswith(_REMOVED_PREFIXES)}
     if CLUSTER_MARK in base:
         env[CLUSTER_MARK] = base[CLUSTER_MARK]
@@ -73,10 +78,16 @@ def launcher_environment(
     runtime: PreparedRuntime = NODE_RUNTIME,
     nccl_file: bool = False,
 ) -> dict[str, str]:
-    """Return the environment of the launcher, which all processes of the node inherit. ``mark``: see ``processes.node_mark``.
-    ``interface``: the network interface with the node's address. ``nccl_file``: a configuration file names NCCL's interface."""
+    """Return the environment of the launcher, which all processes of the node inherit.
+
+    ``mark``: see ``processes.node_mark``.
+    ``interface``: the network interface with the node's address. ``nccl_file``: a configuration
+    file names NCCL's interface.
+    """
     env = node_environment(base, runtime)
-    env["OMP_NUM_THREADS"] = str(max(1, int(spec.resources.cpus_per_node) // spec.resources.processes_per_node))
+    env["OMP_NUM_THREADS"] = str(
+        max(1, int(spec.resources.cpus_per_node) // spec.resources.processes_per_node)
+    )
     env["TMPDIR"] = tmp  # we remove what killed processes leave there
     # By default, gloo uses the address of the host name, which other hosts may not reach.
     if interface is not None:
@@ -94,25 +105,50 @@ def launcher_environment(
 
 
 def _with_folder(path: str, folder: str) -> str:
-    """Add the interpreter's folder to PATH, as in an activated environment, so that ``torchrun`` and ``python`` match it."""
+    """Add the interpreter's folder to PATH, as in an activated environment, so that ``torchrun``
+    and ``python`` match it.
+    """
     return path if folder in path.split(os.pathsep) else os.pathsep.join((folder, path))
 
 
 def rank_environment(
-    spec: GroupSpec, position: int, local_rank: int, order: LaunchOrder, shm: str, saved: str, staged: str | None
+    spec: GroupSpec,
+    position: int,
+    local_rank: int,
+    order: LaunchOrder,
+    shm: str,
+    saved: str,
+    staged: str | None,
 ) -> dict[str, str]:
-    """Return the variables that a rank gets in addition to the launcher's. ``position``: of its node in the lineup."""
+    """Return the variables that a rank gets in addition to the launcher's.
+
+    ``position``: of its node in the lineup.
+    """
     rank = position * spec.resources.processes_per_node + local_rank
     config = _rank_config(spec, rank, local_rank, order, shm, staged)
-    env = config.variables() | {"KEEPSTEP_NODE_RANK": str(position), "KEEPSTEP_CHECKPOINT_DIR": saved}
+    env = config.variables() | {
+        "KEEPSTEP_NODE_RANK": str(position),
+        "KEEPSTEP_CHECKPOINT_DIR": saved,
+    }
     # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the
     # cache.
-    if local_path(spec.storage_url) or not spec.resources.gpus_per_node or spec.resources.nodes == 1:
+    if (
+        local_path(spec.storage_url)
+        or not spec.resources.gpus_per_node
+        or spec.resources.nodes == 1
+    ):
         env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
-    torchrun = {name: env[f"KEEPSTEP_{name}"] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")}
+    torchrun = {
+        name: env[f"KEEPSTEP_{name}"]
+        for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")
+    }
     torchrun |= _torchrun_variables(spec, position, rank, order)
     env[TORCHRUN_VARIABLE] = json.dumps(torchrun)
-    if find_strategy(spec.framework, spec.strategy).always_distributed or spec.world_size > 1 or spec.resources.nodes > len(spec.nodes):
+    if (
+        find_strategy(spec.framework, spec.strategy).always_distributed
+        or spec.world_size > 1
+        or spec.resources.nodes > len(spec.nodes)
+    ):
         env |= torchrun | _accelerate_variables(spec)
     peer_variables = find_strategy(spec.framework, spec.strategy).peer_variables
     if peer_variables:
@@ -120,9 +156,18 @@ def rank_environment(
     return env
 
 
-def expand_for_rank(of_job: Mapping[str, str], of_node: Mapping[str, str], of_rank: Mapping[str, str]) -> VariableExpansion:
-    """Expand the job's ``env``. It cannot copy KeepStep's private variables, because ``exec`` would get the copies."""
-    public = {name: value for name, value in of_rank.items() if not (name in _RANK_ONLY and name.startswith("KEEPSTEP_"))}
+def expand_for_rank(
+    of_job: Mapping[str, str], of_node: Mapping[str, str], of_rank: Mapping[str, str]
+) -> VariableExpansion:
+    """Expand the job's ``env``.
+
+    It cannot copy KeepStep's private variables, because ``exec`` would get the copies.
+    """
+    public = {
+        name: value
+        for name, value in of_rank.items()
+        if not (name in _RANK_ONLY and name.startswith("KEEPSTEP_"))
+    }
     return VariableExpansion(of_job, {**of_node, **public})
 
 
@@ -131,7 +176,9 @@ def exec_environment(of_rank: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in of_rank.items() if name not in _RANK_ONLY}
 
 
-def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder, shm: str, staged: str | None) -> RankConfig:
+def _rank_config(
+    spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder, shm: str, staged: str | None
+) -> RankConfig:
     per_node = spec.resources.processes_per_node
     role = spec.role_of(rank)
     restore = order.restore
@@ -140,7 +187,9 @@ def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder
     every = spec.checkpoint.every_steps
     snapshot_every = spec.checkpoint.snapshot_every_steps
     folders = _source_folders(spec, restore.step)
-    restore_from = RestoreConfig(restore.step, str(restore.source), staged, restore.world_size, folders, restore.newest_step)
+    restore_from = RestoreConfig(
+        restore.step, str(restore.source), staged, restore.world_size, folders, restore.newest_step
+    )
     return RankConfig(
         place=RankPosition(rank, size, local_rank, min(per_node, size), order.generation),
         framework=spec.framework,
@@ -163,13 +212,23 @@ def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder
 
 
 def _demand_of_ranks(spec: GroupSpec) -> ProtectionLevel:
-    """Return the level that ranks must reach themselves. With ``restart.resume``, the job has its own checkpoints in any case."""
+    """Return the level that ranks must reach themselves.
+
+    With ``restart.resume``, the job has its own checkpoints in any case.
+    """
     demanded = ProtectionLevel(spec.restart.min_protection)
-    return ProtectionLevel.NONE if spec.restart.resume and demanded is ProtectionLevel.OWN_CHECKPOINTS else demanded
+    return (
+        ProtectionLevel.NONE
+        if spec.restart.resume and demanded is ProtectionLevel.OWN_CHECKPOINTS
+        else demanded
+    )
 
 
 def _source_folders(spec: GroupSpec, step: int) -> list[str] | None:
-    """Return the folders whose files the state of ``step`` may name. None: any, because this job or the one that it retries wrote it."""
+    """Return the folders whose files the state of ``step`` may name.
+
+    None: any, because this job or the one that it retries wrote it.
+    """
     origin = spec.origin
     if origin is None or step > origin.step:
         return None
@@ -181,7 +240,9 @@ def _source_folders(spec: GroupSpec, step: int) -> list[str] | None:
     return [str(work), str(saved_folder(work))]
 
 
-def _torchrun_variables(spec: GroupSpec, position: int, rank: int, order: LaunchOrder) -> dict[str, str]:
+def _torchrun_variables(
+    spec: GroupSpec, position: int, rank: int, order: LaunchOrder
+) -> dict[str, str]:
     env = {
         "GROUP_RANK": str(position),
         "GROUP_WORLD_SIZE": str(len(spec.nodes)),

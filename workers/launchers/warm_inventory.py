@@ -1,6 +1,7 @@
 """List the warm launchers of a node, end those that it should not keep, and remove their folders.
 
-Root also sees those of the projects' Unix users. Jobs can write in these folders, so it reads them with that user's rights.
+Root also sees those of the projects' Unix users. Jobs can write in these folders, so it reads them
+with that user's rights.
 """
 
 from __future__ import annotations
@@ -19,7 +20,13 @@ import psutil
 from keepstep.frameworks.registry import BASES
 from keepstep.launcher.preload.libraries import KNOWN
 from keepstep.launcher.warm.rules import WarmLauncherState, choose_launchers_to_end
-from keepstep.launcher.warm.warm_launcher import LIBRARIES, LOCK, SOCKET, UNUSABLE, framework_of_home
+from keepstep.launcher.warm.warm_launcher import (
+    LIBRARIES,
+    LOCK,
+    SOCKET,
+    UNUSABLE,
+    framework_of_home,
+)
 from workers.contract.health import WarmUsage
 from workers.system.descriptors import closing_fd
 from workers.system.file_rights import FileUser, file_rights_of
@@ -35,10 +42,22 @@ _LIBRARIES = frozenset[str]().union(*KNOWN.values())
 
 
 def find_process(home: Path, uid: int) -> psutil.Process | None:
-    """Return the process of this user that holds the lock in ``home``. Raises OSError and psutil.Error."""
-    with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess), closing_fd(os.open(home / LOCK, _READ)) as lock:
-        kind, *_, pid = _FLOCK.unpack(fcntl.fcntl(lock, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))
-        if kind != fcntl.F_UNLCK and pid > 0 and (process := psutil.Process(pid)).uids().real == uid:
+    """Return the process of this user that holds the lock in ``home``.
+
+    Raises OSError and psutil.Error.
+    """
+    with (
+        contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess),
+        closing_fd(os.open(home / LOCK, _READ)) as lock,
+    ):
+        kind, *_, pid = _FLOCK.unpack(
+            fcntl.fcntl(lock, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0))
+        )
+        if (
+            kind != fcntl.F_UNLCK
+            and pid > 0
+            and (process := psutil.Process(pid)).uids().real == uid
+        ):
             return process
     return None
 
@@ -51,7 +70,10 @@ def last_use(home: Path) -> float:
 
 
 def trim_launchers(
-    folder: Path, allowed: Collection[str] = BASES, memory_percent: float = 0.0, end_libraries: bool = False
+    folder: Path,
+    allowed: Collection[str] = BASES,
+    memory_percent: float = 0.0,
+    end_libraries: bool = False,
 ) -> tuple[WarmUsage, ...]:
     """Apply ``choose_launchers_to_end``, and return the launchers that stay.
 
@@ -59,7 +81,12 @@ def trim_launchers(
     """
     running = list(_survey(folder))
     ended = (
-        choose_launchers_to_end([state for _, state, _ in running], allowed, psutil.virtual_memory().total, memory_percent)
+        choose_launchers_to_end(
+            [state for _, state, _ in running],
+            allowed,
+            psutil.virtual_memory().total,
+            memory_percent,
+        )
         if running
         else []
     )
@@ -69,7 +96,11 @@ def trim_launchers(
             with contextlib.suppress(psutil.Error):
                 process.kill()
         else:
-            kept.append(WarmUsage(state.framework, not state.importing_s, state.resident_bytes >> 20, libraries))
+            kept.append(
+                WarmUsage(
+                    state.framework, not state.importing_s, state.resident_bytes >> 20, libraries
+                )
+            )
     return tuple(kept)
 
 
@@ -77,12 +108,22 @@ def _survey(folder: Path) -> Iterator[tuple[psutil.Process, WarmLauncherState, t
     """Yield each running launcher with its libraries. Remove abandoned folders on the way."""
     in_containers = TMP.glob(f"{CONTAINER_PREFIX}*") if is_own_folder(TMP) else ()
     ours = [folder, *(root / folder.name for root in in_containers)]
-    owners = dict.fromkeys(ours, os.geteuid()) | {root / folder.name: uid for root, uid in list_user_folders(TMP).items()}
+    owners = dict.fromkeys(ours, os.geteuid()) | {
+        root / folder.name: uid for root, uid in list_user_folders(TMP).items()
+    }
     for parent, uid in owners.items():
         running = []
         abandoned = []
-        with contextlib.suppress(OSError), file_rights_of(None if parent in ours else FileUser(uid, uid)), os.scandir(parent) as entries:
-            for home in sorted(home for home in map(Path, islice(entries, MOST_FOLDERS)) if framework_of_home(home) in BASES):
+        with (
+            contextlib.suppress(OSError),
+            file_rights_of(None if parent in ours else FileUser(uid, uid)),
+            os.scandir(parent) as entries,
+        ):
+            for home in sorted(
+                home
+                for home in map(Path, islice(entries, MOST_FOLDERS))
+                if framework_of_home(home) in BASES
+            ):
                 with contextlib.suppress(OSError, psutil.Error):
                     process = find_process(home, uid)
                     if process is not None:
@@ -99,17 +140,28 @@ def _survey(folder: Path) -> Iterator[tuple[psutil.Process, WarmLauncherState, t
 
 def _read_state(home: Path, process: psutil.Process) -> WarmLauncherState:
     importing_s = 0.0 if (home / SOCKET).exists() else max(1.0, time.time() - process.create_time())
-    return WarmLauncherState(framework_of_home(home), last_use(home), process.memory_info().rss, importing_s, process.uids().real)
+    return WarmLauncherState(
+        framework_of_home(home),
+        last_use(home),
+        process.memory_info().rss,
+        importing_s,
+        process.uids().real,
+    )
 
 
 def _read_libraries(home: Path) -> tuple[str, ...]:
     with contextlib.suppress(OSError), closing_fd(os.open(home / LIBRARIES, _READ)) as file:
-        return tuple(sorted(_LIBRARIES.intersection(os.read(file, 1000).decode(errors="replace").split())))
+        return tuple(
+            sorted(_LIBRARIES.intersection(os.read(file, 1000).decode(errors="replace").split()))
+        )
     return ()
 
 
 def _is_abandoned(home: Path) -> bool:
-    """Return whether the folder of an ended launcher can go. Raises OSError while one of its forks runs."""
+    """Return whether the folder of an ended launcher can go.
+
+    Raises OSError while one of its forks runs.
+    """
     stays_off = home.name.count("-") < 2 and (home / UNUSABLE).exists()  # a base launcher
     if stays_off or time.time() - last_use(home) < KEEP_FOLDER_S:
         return False

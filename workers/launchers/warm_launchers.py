@@ -1,6 +1,7 @@
-"""Find, start and use the warm launchers of a node. Agents and the node's monitor do this, and neither owns them.
+"""Find, start and use the warm launchers of a node.
 
-Each has a private folder. The process that holds the lock there is the warm launcher, and it is ready once its socket exists.
+Agents and the node's monitor do this, and neither owns them. Each has a private folder. The process
+that holds the lock there is the warm launcher, and it is ready once its socket exists.
 """
 
 from __future__ import annotations
@@ -85,9 +86,11 @@ class _StillImportingError(WarmStartError):
 
 
 def node_folder() -> Path:
-    """In a Ray worker, return the folder of its node's warm launchers. The nodes of an embedded cluster share theirs.
+    """In a Ray worker, return the folder of its node's warm launchers.
 
-    The Unix user of a project has its own, which no other project can enter."""
+    The nodes of an embedded cluster share theirs. The Unix user of a project has its own, which no
+    other project can enter.
+    """
     import ray
     from ray._private.worker import _global_node
 
@@ -99,7 +102,10 @@ def node_folder() -> Path:
 
 
 class ForkedLauncher:
-    """A job's launcher that is not our child. It has the methods of ``subprocess.Popen`` that an agent needs."""
+    """A job's launcher that is not our child.
+
+    It has the methods of ``subprocess.Popen`` that an agent needs.
+    """
 
     def __init__(self, process: psutil.Process, reaper: socket.socket) -> None:
         self.pid = process.pid
@@ -113,7 +119,10 @@ class ForkedLauncher:
             self._process.kill()
 
     def wait(self, timeout: float = REAP_S) -> int:
-        """Return the exit code once all its processes have ended. Without an answer from the reaper, assume SIGKILL."""
+        """Return the exit code once all its processes have ended.
+
+        Without an answer from the reaper, assume SIGKILL.
+        """
         if self._code is None:
             self._code = -signal.SIGKILL
             with self._reaper, contextlib.suppress(OSError, ValueError):
@@ -136,16 +145,24 @@ def _digest(*values: str | None) -> str:
 class WarmLauncher:
     """A warm launcher, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES.
 
-    It is the base launcher of a framework and runtime, unless it is a ``_sibling`` that imports for a job."""
+    It is the base launcher of a framework and runtime, unless it is a ``_sibling`` that imports for
+    a job.
+    """
 
     def __init__(
-        self, folder: Path, framework: str, runtime: PreparedRuntime = NODE_RUNTIME, cgroups: LauncherCgroups | None = None
+        self,
+        folder: Path,
+        framework: str,
+        runtime: PreparedRuntime = NODE_RUNTIME,
+        cgroups: LauncherCgroups | None = None,
     ) -> None:
         self._cgroups = cgroups
         self._framework = framework
         self.runtime = runtime
         self._folder = folder
-        self.home = folder / (framework if runtime == NODE_RUNTIME else f"{framework}-{runtime.key}")
+        self.home = folder / (
+            framework if runtime == NODE_RUNTIME else f"{framework}-{runtime.key}"
+        )
 
     def process(self) -> psutil.Process | None:
         return find_process(self.home, os.geteuid())
@@ -158,11 +175,17 @@ class WarmLauncher:
     def unusable(self) -> str | None:
         """Why no job can use it, as its last start found out."""
         with contextlib.suppress(FileNotFoundError):
-            return f"{(self.home / UNUSABLE).read_text()}; after you fix that, delete {self.home / UNUSABLE} on the node"
+            return (
+                f"{(self.home / UNUSABLE).read_text()}; "
+                f"after you fix that, delete {self.home / UNUSABLE} on the node"
+            )
         return None
 
     def start(self, job: StartLauncher | None = None) -> None:
-        """Start it in a new interpreter, to import for ``job`` or as a base launcher. Does not wait for its imports."""
+        """Start it in a new interpreter, to import for ``job`` or as a base launcher.
+
+        Does not wait for its imports.
+        """
         register_node(self.home.parent)
         make_home(self.home)
         env = import_environment(job.env if job else self._environment(), str(self.home / "tmp"))
@@ -188,14 +211,23 @@ class WarmLauncher:
                 raise
 
     def _environment(self) -> dict[str, str]:
-        node = {name: value for name, value in node_environment(os.environ, self.runtime).items() if name not in NO_GPUS}
+        node = {
+            name: value
+            for name, value in node_environment(os.environ, self.runtime).items()
+            if name not in NO_GPUS
+        }
         return node | {THREADS: "1"}
 
-    async def fork(self, link: socket.socket, request: StartLauncher, project: str) -> ForkedLauncher:
-        """Return a launcher that serves ``link``, as a fork of this base launcher or of one with the job's libraries.
+    async def fork(
+        self, link: socket.socket, request: StartLauncher, project: str
+    ) -> ForkedLauncher:
+        """Return a launcher that serves ``link``, as a fork of this base launcher or of one with
+        the job's libraries.
 
-        Raises NotWarm, and then ``link`` is unused."""
-        family = f"{self._framework}-{_digest(project, self.runtime.key, *map(request.env.get, NO_GPUS))}-"
+        Raises NotWarm, and then ``link`` is unused.
+        """
+        family_hash = _digest(project, self.runtime.key, *map(request.env.get, NO_GPUS))
+        family = f"{self._framework}-{family_hash}-"
         own = self._sibling(family + _digest(request.env.get("KEEPSTEP_JOB_ID")))
         try:
             register_node(self.home.parent)
@@ -215,13 +247,20 @@ class WarmLauncher:
         sibling.home = self.home.with_name(name)
         return sibling
 
-    async def _import_and_fork(self, own: WarmLauncher, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
-        """Let ``own`` import what this one lacks. To wait for that takes hardly longer than our own import, and the next job profits."""
+    async def _import_and_fork(
+        self, own: WarmLauncher, link: socket.socket, request: StartLauncher
+    ) -> ForkedLauncher:
+        """Let ``own`` import what this one lacks.
+
+        To wait for that takes hardly longer than our own import, and the next job profits.
+        """
         mismatch = find_refusal_reason(request.env, self._environment())
         if mismatch is None:
             await self._ensure_started()
             try:
-                return await self._fork_when_ready(link, replace(request, home="" if own.unusable else str(own.home)), IMPORT_S)
+                return await self._fork_when_ready(
+                    link, replace(request, home="" if own.unusable else str(own.home)), IMPORT_S
+                )
             except _StillImportingError:
                 pass
             except ImportMismatchError as reason:
@@ -264,14 +303,18 @@ class WarmLauncher:
                         break
                     await asyncio.sleep(IMPORT_POLL_S)
 
-    async def _fork_when_ready(self, link: socket.socket, request: StartLauncher, import_s: float = STUCK_S) -> ForkedLauncher:
+    async def _fork_when_ready(
+        self, link: socket.socket, request: StartLauncher, import_s: float = STUCK_S
+    ) -> ForkedLauncher:
         await self._until_ready(import_s)
         try:
             async with asyncio.timeout(FORK_S):
                 return await self._ask(link, request)
         except TimeoutError:
             await self._end()  # or every later job would wait too
-            raise WarmStartError(f"the warm launcher did not answer within {FORK_S:g} s, so KeepStep ended it") from None
+            raise WarmStartError(
+                f"the warm launcher did not answer within {FORK_S:g} s, so KeepStep ended it"
+            ) from None
 
     async def _until_ready(self, import_s: float) -> None:
         while (process := self.process()) is not None:
@@ -281,9 +324,13 @@ class WarmLauncher:
             if self.is_ready:
                 return
             if time.time() - process.create_time() > import_s:
-                raise WarmStartError(f"the warm launcher has been importing for more than {import_s:g} s")
+                raise WarmStartError(
+                    f"the warm launcher has been importing for more than {import_s:g} s"
+                )
             await asyncio.sleep(IMPORT_POLL_S)
-        raise WarmStartError(self.unusable or f"the warm launcher exited; see {self.home / LOG} on the node")
+        raise WarmStartError(
+            self.unusable or f"the warm launcher exited; see {self.home / LOG} on the node"
+        )
 
     async def _ask(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
@@ -306,13 +353,18 @@ class WarmLauncher:
 
 
 class ContainerLauncher(WarmLauncher):
-    """The warm launchers of a job with an image. Each needs a container with that job's mounts, so none is a base launcher."""
+    """The warm launchers of a job with an image.
+
+    Each needs a container with that job's mounts, so none is a base launcher.
+    """
 
     def __init__(self, folder: Path, framework: str, runtime: PreparedRuntime, job_id: str) -> None:
         super().__init__(folder, framework, runtime)
         self.home = container_folder(job_id) / folder.name / framework
 
-    async def fork(self, link: socket.socket, request: StartLauncher, project: str) -> ForkedLauncher:
+    async def fork(
+        self, link: socket.socket, request: StartLauncher, project: str
+    ) -> ForkedLauncher:
         container = self.runtime.container
         assert container is not None
         try:
@@ -320,9 +372,15 @@ class ContainerLauncher(WarmLauncher):
             mounted = await run_in_thread(_identify_files, container.mounts)
         except OSError as error:
             raise WarmStartError(f"a folder of its container cannot be used: {error}") from error
-        return await super().fork(link, replace(request, env=container.drop_hidden(request.env)), _digest(project, *mounted))
+        return await super().fork(
+            link,
+            replace(request, env=container.drop_hidden(request.env)),
+            _digest(project, *mounted),
+        )
 
-    async def _import_and_fork(self, own: WarmLauncher, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+    async def _import_and_fork(
+        self, own: WarmLauncher, link: socket.socket, request: StartLauncher
+    ) -> ForkedLauncher:
         await own._ensure_started(request)
         return await own._fork_first(link, request)
 
@@ -331,8 +389,12 @@ def _identify_files(paths: list[str]) -> list[str]:
     return [f"{info.st_dev}:{info.st_ino}" for info in map(os.stat, paths)]
 
 
-def warm_launcher_for(spec: GroupSpec, runtime: PreparedRuntime, cgroups: LauncherCgroups | None) -> WarmLauncher | None:
-    """In a Ray worker, return the warm launcher that a job's launchers start from; None if they start cold."""
+def warm_launcher_for(
+    spec: GroupSpec, runtime: PreparedRuntime, cgroups: LauncherCgroups | None
+) -> WarmLauncher | None:
+    """In a Ray worker, return the warm launcher that a job's launchers start from; None if they
+    start cold.
+    """
     if not spec.warm:
         return None
     if runtime.container is None:

@@ -1,9 +1,12 @@
-"""Capture the output of ranks: one thread reads their pipes, another writes one raw log file per rank and generation.
+"""Capture the output of ranks: one thread reads their pipes, another writes one raw log file per
+rank and generation.
 
-- Secrets are masked first. Otherwise, bytes are stored unchanged and in order, with the time at which we read them.
-- Only the second thread touches storage, so neither a flood of output nor hanging storage delays a heartbeat.
-- If QUEUE_BYTES of a rank's output wait for slow storage, the rank waits too. If storage accepts nothing for STALL_S seconds, we skip
-  output instead and mark the gap.
+- Secrets are masked first. Otherwise, bytes are stored unchanged and in order, with the time at
+  which we read them.
+- Only the second thread touches storage, so neither a flood of output nor hanging storage delays a
+  heartbeat.
+- If QUEUE_BYTES of a rank's output wait for slow storage, the rank waits too. If storage accepts
+  nothing for STALL_S seconds, we skip output instead and mark the gap.
 - The last lines are available without storage.
 """
 
@@ -62,9 +65,17 @@ class _RankStream:
 
 
 class LogPump:
-    """Moves output from the ranks' pipes to files. Calls ``problem`` once for each log that cannot be written. ``mask`` hides secrets."""
+    """Moves output from the ranks' pipes to files.
 
-    def __init__(self, problem: Callable[[int, str], None], mask: SecretMask, remote: RemoteLogs | None = None) -> None:
+    Calls ``problem`` once for each log that cannot be written. ``mask`` hides secrets.
+    """
+
+    def __init__(
+        self,
+        problem: Callable[[int, str], None],
+        mask: SecretMask,
+        remote: RemoteLogs | None = None,
+    ) -> None:
         self._parts = remote.parts if remote else LogParts
         self._problem = problem
         self._mask = mask
@@ -79,13 +90,18 @@ class LogPump:
             threading.Thread(target=run, name=f"log{run.__name__}", daemon=True).start()
 
     def open(self, rank: int, path: Path, last_words: FatalLineBuffer | None = None) -> int:
-        """Start a log at ``path``. Returns the write end for the rank; the caller must close it after the fork."""
+        """Start a log at ``path``.
+
+        Returns the write end for the rank; the caller must close it after the fork.
+        """
         self.close(rank)
         read_end, write_end = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(read_end, False)
         with contextlib.suppress(OSError):  # a larger pipe needs fewer wake-ups
             fcntl.fcntl(read_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-        stream = _RankStream(rank, read_end, path, self._parts(path), StreamMasker(self._mask), last_words)
+        stream = _RankStream(
+            rank, read_end, path, self._parts(path), StreamMasker(self._mask), last_words
+        )
         self._enqueue(stream, b"")  # creates the file even if the rank prints nothing
         self._streams[rank] = self._by_fd[read_end] = stream
         self._notify_writer(stream)
@@ -118,7 +134,10 @@ class LogPump:
         self._notify_writer(stream)
 
     def settle(self, seconds: float) -> bool:
-        """Wait until all output is stored or skipped. Returns False if that takes longer than ``seconds``."""
+        """Wait until all output is stored or skipped.
+
+        Returns False if that takes longer than ``seconds``.
+        """
         deadline = time.monotonic() + seconds
         while any(s.held or s.queue or not s.open for s in list(self._unstored)):
             if time.monotonic() > deadline:
@@ -131,12 +150,19 @@ class LogPump:
     def _read_pipes(self) -> None:
         while True:
             streams = [self._by_fd.get(fd) for fd, _ in self._epoll.poll()]
-            moved = [self._read_pipe(stream, CHUNK, QUEUE_BYTES) for stream in streams if stream is not None]
+            moved = [
+                self._read_pipe(stream, CHUNK, QUEUE_BYTES)
+                for stream in streams
+                if stream is not None
+            ]
             if not all(moved):
                 time.sleep(FULL_QUEUE_PAUSE_S)
 
     def _read_pipe(self, stream: _RankStream, limit: int, room: int) -> bool:
-        """Move up to ``limit`` bytes from the pipe to the queue. Returns False if ``room`` bytes are queued and storage still responds."""
+        """Move up to ``limit`` bytes from the pipe to the queue.
+
+        Returns False if ``room`` bytes are queued and storage still responds.
+        """
         with stream.lock:
             moved = 0
             while stream.open and moved < limit:
@@ -214,7 +240,10 @@ class LogPump:
             if not stream.problem_reported:
                 stream.problem_reported = True
                 cause = error.strerror or error
-                why = f"cannot write the log of rank {stream.rank} to {stream.path}: {cause}; training continues without it"
+                why = (
+                    f"cannot write the log of rank {stream.rank} to {stream.path}: {cause}; "
+                    "training continues without it"
+                )
                 self._problem(stream.rank, why)
         finally:
             self._writing_since = None

@@ -1,4 +1,7 @@
-"""Keeps the lines with which a library ends a rank. Hundreds of stack frames may follow them, so the log's tail is not enough. PURE."""
+"""Keeps the lines with which a library ends a rank.
+
+Hundreds of stack frames may follow them, so the log's tail is not enough. PURE.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ RECENT_S = 60.0  # an older line did not end the rank
 SURVIVED_S = 1.0  # nor did one that a step followed this much later
 _RAISED = b"Error: "
 _LOST_PEER = tuple(text.encode() for text in (ABORTED_BY_GLOO, *LOST_PEER_ABORTS))
-_GPU_ERRORS = (*dict.fromkeys(marker.encode() for vendor in VENDORS for marker in vendor.aborts), _RAISED)
+_GPU_ERRORS = (
+    *dict.fromkeys(marker.encode() for vendor in VENDORS for marker in vendor.aborts),
+    _RAISED,
+)
 # The end of a traceback.
 _EXCEPTION = re.compile(rb"^(?:\[rank\d+\]: )?(?:\w+\.)*[A-Z]\w*Error: ", re.MULTILINE)
 
@@ -29,7 +35,10 @@ class _MarkedLine(NamedTuple):
 
 
 class FatalLineBuffer:
-    """The newest line with each marker. One thread may feed it while another reads. Times are Unix times."""
+    """The newest line with each marker.
+
+    One thread may feed it while another reads. Times are Unix times.
+    """
 
     def __init__(self, has_gpus: bool = True) -> None:
         self._markers = (*_LOST_PEER, *_GPU_ERRORS) if has_gpus else _LOST_PEER
@@ -53,14 +62,28 @@ class FatalLineBuffer:
                 start = max(text.rfind(b"\n", 0, at) + 1, text.rfind(b"\r", 0, at) + 1, at - BEFORE)
                 old = self._kept.get(marker)
                 self._kept[marker] = _MarkedLine(
-                    offset + at, old.at if old and old.position == offset + at else now, text[start : at + AFTER]
+                    offset + at,
+                    old.at if old and old.position == offset + at else now,
+                    text[start : at + AFTER],
                 )
-        self._end, self._size, self.printed_at = text[-BEFORE - AFTER :], self._size + len(data), now
+        self._end, self._size, self.printed_at = (
+            text[-BEFORE - AFTER :],
+            self._size + len(data),
+            now,
+        )
 
     def find_failure_lines(self, failed_at: float, step_at: float | None) -> str:
-        """Return the lines that may explain a failure. ``step_at``: when the rank finished its last step."""
+        """Return the lines that may explain a failure.
+
+        ``step_at``: when the rank finished its last step.
+        """
         since = max(failed_at - RECENT_S, (step_at or 0.0) - SURVIVED_S)
-        lines = (line for kept in sorted(self._kept.copy().values()) if kept.at >= since for line in _message(kept.text))
+        lines = (
+            line
+            for kept in sorted(self._kept.copy().values())
+            if kept.at >= since
+            for line in _message(kept.text)
+        )
         return "\n".join(dict.fromkeys(lines))
 
 

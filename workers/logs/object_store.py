@@ -1,7 +1,10 @@
-"""Logs in an object store, which cannot append: a log is a row of small parts, and we rewrite the newest one as it grows.
+"""Logs in an object store, which cannot append: a log is a row of small parts, and we rewrite the
+newest one as it grows.
 
-- Readers expect that older parts have higher numbers. So the numbers count down, and no part is ever renamed.
-- Output waits in memory, not on the node's disk. If storage accepts none, we skip output and mark the gap.
+- Readers expect that older parts have higher numbers. So the numbers count down, and no part is
+  ever renamed.
+- Output waits in memory, not on the node's disk. If storage accepts none, we skip output and mark
+  the gap.
 """
 
 from __future__ import annotations
@@ -31,7 +34,10 @@ class _RemoteLogPart:
 
 
 class RemoteLogParts:
-    """The log at ``name`` in a job's folder. ``write`` and ``close`` work like those of LogParts, but only ``upload`` touches storage."""
+    """The log at ``name`` in a job's folder.
+
+    ``write`` and ``close`` work like those of LogParts, but only ``upload`` touches storage.
+    """
 
     def __init__(self, storage_url: str, name: Path) -> None:
         self._url = storage_url
@@ -73,7 +79,9 @@ class RemoteLogParts:
             folder.write(f"{name}.{part.number}", [data])
             if part.stored < 0 and (old := part.number + KEPT_PARTS) <= FIRST:
                 folder.remove(f"{name}.{old}{SUFFIX}")
-                folder.write(f"{name}.{old}", [DROPPED]) if old == FIRST else folder.remove(f"{name}.{old}")
+                folder.write(f"{name}.{old}", [DROPPED]) if old == FIRST else folder.remove(
+                    f"{name}.{old}"
+                )
             part.stored = len(data)
             tick()
         with self._lock:

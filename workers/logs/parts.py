@@ -1,7 +1,9 @@
 """The log file of one rank: raw bytes in at most two parts, each with a file of times beside it.
 
-- A full part replaces the older one, ``<name>.1``, and a new one begins. Its first line says how many bytes were dropped before.
-- A part is also full if the disk has less free space than the part takes. So dropping the older part makes room.
+- A full part replaces the older one, ``<name>.1``, and a new one begins. Its first line says how
+  many bytes were dropped before.
+- A part is also full if the disk has less free space than the part takes. So dropping the older
+  part makes room.
 - If a new part cannot be created, the old ones stay unchanged.
 - A mark replaces bytes that storage did not accept, and gives their number.
 """
@@ -25,7 +27,10 @@ def gap_mark(skipped: int) -> bytes:
 
 
 class LogParts:
-    """Opens its file at the first write. Storage may hang, so use it only from a thread that may block."""
+    """Opens its file at the first write.
+
+    Storage may hang, so use it only from a thread that may block.
+    """
 
     def __init__(self, path: Path) -> None:
         self._folder = LocalFolder(path.parent)
@@ -39,8 +44,11 @@ class LogParts:
         self._mark_bytes = [0, 0]
 
     def write(self, data: bytes, skipped: int, at: int) -> None:
-        """Append ``data``, printed ``at`` these Unix nanoseconds. ``skipped``: how many bytes before it were lost. If this raises OSError,
-        unwritten bytes count as skipped."""
+        """Append ``data``, printed ``at`` these Unix nanoseconds.
+
+        ``skipped``: how many bytes before it were lost. If this raises OSError,
+        unwritten bytes count as skipped.
+        """
         self._skipped += skipped
         rest = memoryview(data)
         try:
@@ -69,7 +77,9 @@ class LogParts:
             return os.dup(file.fileno())
 
     def _free(self) -> int:
-        """Return the free bytes of the file system; a full part's size if it does not report them."""
+        """Return the free bytes of the file system; a full part's size if it does not
+        report them.
+        """
         room = os.fstatvfs(self._file)
         return room.f_bavail * room.f_frsize if room.f_blocks else PART_BYTES
 
@@ -97,7 +107,9 @@ class LogParts:
             if self._times < 0:
                 self._times = self._open(self._newest + SUFFIX)
             # The time goes first, so a reader that sees the bytes also finds it.
-            self._stored += os.write(self._times, RECORD.pack(os.lseek(self._file, 0, os.SEEK_END), len(data), at))
+            self._stored += os.write(
+                self._times, RECORD.pack(os.lseek(self._file, 0, os.SEEK_END), len(data), at)
+            )
         written = os.write(self._file, data)
         self._stored += written
         return written

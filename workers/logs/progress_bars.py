@@ -1,6 +1,7 @@
 """Show output that overwrites itself, such as progress bars, as a terminal would. PURE.
 
-A carriage return moves to the start of the line, a backspace one character back. The text after it overwrites what was there.
+A carriage return moves to the start of the line, a backspace one character back. The text after it
+overwrites what was there.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ _OVERWRITTEN = re.compile(rb"^[^\n]*\r(?=[^\r\n])", re.MULTILINE)
 
 
 def render_line(line: str) -> str:
-    """Return the final look of one line, including its newline. Colors stay with their characters."""
+    """Return the final look of one line, including its newline.
+
+    Colors stay with their characters.
+    """
     if "\r" not in line and "\b" not in line:
         return line
     body = line.removesuffix("\n")
@@ -29,7 +33,10 @@ def render_line(line: str) -> str:
 
 
 def without_overwritten(data: bytes | bytearray) -> bytes:
-    """Remove the states that later ones in the same line cover. Fast, and enough to limit how much we keep."""
+    """Remove the states that later ones in the same line cover.
+
+    Fast, and enough to limit how much we keep.
+    """
     return _OVERWRITTEN.sub(b"", data)
 
 

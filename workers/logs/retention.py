@@ -1,6 +1,7 @@
 """Limit the total size of a rank's logs over all generations.
 
-We remove whole logs, the oldest first, but never the last two before the new generation. A line in their place says that they were removed.
+We remove whole logs, the oldest first, but never the last two before the new generation. A line in
+their place says that they were removed.
 """
 
 from __future__ import annotations
@@ -15,18 +16,27 @@ from workers.storage.folders import LocalFolder
 
 RANK_BYTES = 8 * PART_BYTES  # four generations with both parts full
 CHECK_BYTES = 1 << 20  # of new output between two checks
-GONE = f"[keepstep: this log was removed, because the logs of a rank may take {RANK_BYTES >> 20} MiB in total]\n".encode()
+GONE = (
+    f"[keepstep: this log was removed, because the logs of a rank may take {RANK_BYTES >> 20} MiB "
+    "in total]\n"
+).encode()
 
 
 class RetentionSchedule:
-    """``remove_old_logs`` looks at every generation. At each launch, it would make each recovery slower than the one before."""
+    """``remove_old_logs`` looks at every generation.
+
+    At each launch, it would make each recovery slower than the one before.
+    """
 
     def __init__(self) -> None:
         self._ranks: Sequence[int] = ()
         self._output = 0
 
     def take_turn(self, ranks: Sequence[int], output: int) -> bool:
-        """Return whether to check now. ``output``: the bytes that this node's ranks have printed in all."""
+        """Return whether to check now.
+
+        ``output``: the bytes that this node's ranks have printed in all.
+        """
         if ranks == self._ranks and output - self._output < CHECK_BYTES:
             return False
         self._ranks = ranks
@@ -36,7 +46,11 @@ class RetentionSchedule:
 
 def remove_old_logs(home: Path, ranks: Sequence[int], generation: int) -> None:
     """Make room in the job's folder ``home`` for the logs of ``generation``. Raises OSError."""
-    earlier = [found for found in _list_generations(LocalFolder(home).child("logs")) if found[0] < generation]
+    earlier = [
+        found
+        for found in _list_generations(LocalFolder(home).child("logs"))
+        if found[0] < generation
+    ]
     earlier.sort(key=lambda found: found[0], reverse=True)
     for rank in ranks:
         remaining = RANK_BYTES - 2 * PART_BYTES

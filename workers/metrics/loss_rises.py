@@ -1,7 +1,8 @@
 """Decides whether a loss that had fallen calmly now stays far above where it began. PURE.
 
-A restarted schedule or a loss near zero may rise a hundredfold, but not above its start. The losses of GANs and RL are not calm.
-After you change a limit, run the exhaustive test in ``test_loss_rises.py``.
+A restarted schedule or a loss near zero may rise a hundredfold, but not above its start. The losses
+of GANs and RL are not calm. After you change a limit, run the exhaustive test in
+``test_loss_rises.py``.
 """
 
 from __future__ import annotations
@@ -42,9 +43,14 @@ class LossRiseWatch:
         self._losses: dict[str, SeriesArray] = {}
 
     def add(self, metrics: Mapping[str, SeriesArray]) -> LossRise | None:
-        """Take the values of new steps, and ignore the others. Return a rise that they have proved."""
+        """Take the values of new steps, and ignore the others.
+
+        Return a rise that they have proved.
+        """
         known_step = self._step
-        self._step = max([known_step, *(series[-1, STEP] for series in metrics.values() if len(series))])
+        self._step = max(
+            [known_step, *(series[-1, STEP] for series in metrics.values() if len(series))]
+        )
         stages = metrics.get(STAGE, EMPTY)
         if len(stages) and stages[-1, MEAN] != self._stage:
             self._stage = stages[-1, MEAN]
@@ -56,7 +62,9 @@ class LossRiseWatch:
                 new = select_stage_series({**metrics, name: unseen}, name, self._stage)
                 new = new[(new[:, STEP] > known_step) & np.isfinite(new[:, MEAN])]
                 self._losses[name] = np.concatenate([_shorten(self._losses.get(name, EMPTY)), new])
-        return next(filter(None, (self._find_rise(name, known_step) for name in self._losses)), None)
+        return next(
+            filter(None, (self._find_rise(name, known_step) for name in self._losses)), None
+        )
 
     def _find_rise(self, name: str, known_step: float) -> LossRise | None:
         series = self._losses[name]
@@ -64,17 +72,32 @@ class LossRiseWatch:
             return None
         levels = _find_levels(series)
         start = _find_start(series)
-        is_high = levels > np.maximum(ABOVE_LOWEST * np.minimum.accumulate(levels), max(ABOVE_START * start, NEAR_ZERO))
+        is_high = levels > np.maximum(
+            ABOVE_LOWEST * np.minimum.accumulate(levels), max(ABOVE_START * start, NEAR_ZERO)
+        )
         for first in np.flatnonzero(is_high[1:] & ~is_high[:-1]) + 1:
             end = first + LASTING
             lowest = levels[:first].min()
-            if first < 3 or is_high[first:end].sum() < LASTING or series[end * BLOCK - 1, STEP] <= known_step:
+            if (
+                first < 3
+                or is_high[first:end].sum() < LASTING
+                or series[end * BLOCK - 1, STEP] <= known_step
+            ):
                 continue
             before = series[(first - 1) * BLOCK, STEP]
-            if lowest < FALLEN * start and all(_is_calm(each[each[:, STEP] < before]) for each in self._losses.values()):
+            if lowest < FALLEN * start and all(
+                _is_calm(each[each[:, STEP] < before]) for each in self._losses.values()
+            ):
                 good_step = _find_good_step(series, levels[:first], lowest + WOBBLE * start)
                 bad_step = int(series[end * BLOCK - 1, STEP])
-                return LossRise(self._generation, name, good_step, bad_step, float(lowest), float(levels[first:end].max()))
+                return LossRise(
+                    self._generation,
+                    name,
+                    good_step,
+                    bad_step,
+                    float(lowest),
+                    float(levels[first:end].max()),
+                )
         return None
 
 
@@ -84,7 +107,9 @@ def _shorten(series: SeriesArray) -> SeriesArray:
 
 
 def _find_levels(series: SeriesArray) -> MetricArray:
-    return np.asarray(np.median(series[: len(series) // BLOCK * BLOCK, MEAN].reshape(-1, BLOCK), axis=1))
+    return np.asarray(
+        np.median(series[: len(series) // BLOCK * BLOCK, MEAN].reshape(-1, BLOCK), axis=1)
+    )
 
 
 def _find_start(series: SeriesArray) -> float:
@@ -101,6 +126,8 @@ def _is_calm(series: SeriesArray) -> bool:
 
 
 def _find_good_step(series: SeriesArray, levels: MetricArray, limit: float) -> int:
-    """Return the step whose weights gave the last low value of the last low level, or of the block after it."""
+    """Return the step whose weights gave the last low value of the last low level, or of the block
+    after it.
+    """
     end = (np.flatnonzero(levels <= limit)[-1] + 2) * BLOCK
     return int(series[np.flatnonzero(series[:end, MEAN] <= limit)[-1], STEP]) - 1

@@ -1,7 +1,9 @@
-"""Copies the metric buffers of one node to the job's history in storage, in a thread that may hang with that storage.
+"""Copies the metric buffers of one node to the job's history in storage, in a thread that may hang
+with that storage.
 
-Values stay in the buffer until their segment is full. Until then, each flush rewrites that segment, because object stores cannot append.
-So the buffer holds all state, and a new agent continues where a killed one stopped.
+Values stay in the buffer until their segment is full. Until then, each flush rewrites that segment,
+because object stores cannot append. So the buffer holds all state, and a new agent continues where
+a killed one stopped.
 """
 
 from __future__ import annotations
@@ -50,7 +52,10 @@ CHECK_S = 2.0  # for the check of a resume that came just before the job's end
 
 
 class _MetricBufferReader:
-    """The agent's side of a metric buffer. It does not map the file, because a script that truncates it would crash the agent."""
+    """The agent's side of a metric buffer.
+
+    It does not map the file, because a script that truncates it would crash the agent.
+    """
 
     def __init__(self, path: Path, is_last_rank: bool) -> None:
         self.is_last_rank = is_last_rank
@@ -68,8 +73,13 @@ class _MetricBufferReader:
 
     def values(self, start: int, count: int) -> NDArray[np.float64]:
         """Return an array of shape (count, 4) with the fields of VALUE."""
-        data = self._read(VALUES_AT + start % CAPACITY * VALUE.size, min(count, CAPACITY - start % CAPACITY) * VALUE.size)
-        return np.frombuffer(data + self._read(VALUES_AT, count * VALUE.size - len(data))).reshape(-1, 4)
+        data = self._read(
+            VALUES_AT + start % CAPACITY * VALUE.size,
+            min(count, CAPACITY - start % CAPACITY) * VALUE.size,
+        )
+        return np.frombuffer(data + self._read(VALUES_AT, count * VALUE.size - len(data))).reshape(
+            -1, 4
+        )
 
     def free(self, count: int) -> None:
         os.pwrite(self.file, count.to_bytes(8, sys.byteorder), FREED * 8)
@@ -82,7 +92,12 @@ class MetricRecorder:
     """``mask`` hides secrets in a name."""
 
     def __init__(
-        self, shm: Path, storage_url: str, attempt: int, mask: Callable[[str], str], require_mounted: Callable[[], None] = lambda: None
+        self,
+        shm: Path,
+        storage_url: str,
+        attempt: int,
+        mask: Callable[[str], str],
+        require_mounted: Callable[[], None] = lambda: None,
     ) -> None:
         self._require_mounted = require_mounted
         self._shm = shm
@@ -109,7 +124,9 @@ class MetricRecorder:
         self._wake.set()
 
     def finish_check(self, generation: int) -> None:
-        """Wait until the checks have seen all values of the job's last ``generation``, at most CHECK_S seconds."""
+        """Wait until the checks have seen all values of the job's last ``generation``, at most
+        CHECK_S seconds.
+        """
         self._finished = generation
         flushed = threading.Event()
         with self._lock:
@@ -118,13 +135,18 @@ class MetricRecorder:
         flushed.wait(CHECK_S)
 
     def close(self) -> None:
-        """Begin the last flush. Once this returns, the caller may remove the node's shared memory."""
+        """Begin the last flush.
+
+        Once this returns, the caller may remove the node's shared memory.
+        """
         self._open_buffers()
         self._deadline = time.monotonic() + CLOSE_S
         self.flush_soon()
 
     def drain(self) -> None:
-        """Instead of ``start``: remove the buffers that a lost attempt has left, and store their values in the background."""
+        """Instead of ``start``: remove the buffers that a lost attempt has left, and store their
+        values in the background.
+        """
         self.close()
         for buffer in self._buffers.values():
             buffer.path.unlink(missing_ok=True)
@@ -166,7 +188,10 @@ class MetricRecorder:
         return busy
 
     def flush(self) -> bool:
-        """Store all new values, and remove the buffers of earlier generations. Returns whether a segment began. Raises storage's errors."""
+        """Store all new values, and remove the buffers of earlier generations.
+
+        Returns whether a segment began. Raises storage's errors.
+        """
         buffers = self._open_buffers()
         began = False
         for generation, buffer in buffers:
@@ -184,15 +209,26 @@ class MetricRecorder:
 
     def _open_buffers(self) -> list[tuple[int, _MetricBufferReader]]:
         with self._lock:
-            for name in () if self._is_draining else glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm):
+            for name in (
+                ()
+                if self._is_draining
+                else glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm)
+            ):
                 with contextlib.suppress(OSError, ValueError):
                     generation, is_last_rank = int(name.split("-")[1]), name.endswith("-last")
                     if (generation, is_last_rank) not in self._buffers:
-                        self._buffers[generation, is_last_rank] = _MetricBufferReader(self._shm / name, is_last_rank)
-            return [(generation, buffer) for (generation, _), buffer in sorted(self._buffers.items())]
+                        self._buffers[generation, is_last_rank] = _MetricBufferReader(
+                            self._shm / name, is_last_rank
+                        )
+            return [
+                (generation, buffer) for (generation, _), buffer in sorted(self._buffers.items())
+            ]
 
     def _store_segment(self, generation: int, buffer: _MetricBufferReader) -> bool:
-        """Write the buffer's oldest segment if it has changed. Returns whether another one follows."""
+        """Write the buffer's oldest segment if it has changed.
+
+        Returns whether another one follows.
+        """
         first_step, _, written, freed = buffer.header()
         if not first_step or written == buffer.stored or not 0 <= written - freed <= CAPACITY:
             return False
@@ -201,16 +237,23 @@ class MetricRecorder:
         if full:
             # A step stays in one segment.
             values = values[: values[:, 0].searchsorted(values[-1, 0]) or MAX_POINTS]
-        names = [self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore") for name in buffer.names(buffer.header()[NAMES])]
+        names = [
+            self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore")
+            for name in buffer.names(buffer.header()[NAMES])
+        ]
         start = int(values[0, 0]) if freed else first_step
         metrics = _by_name(names, values)
         self._require_mounted()
-        SegmentStore(self._url, is_last_rank=buffer.is_last_rank).write(self._attempt, generation, start, metrics)
+        SegmentStore(self._url, is_last_rank=buffer.is_last_rank).write(
+            self._attempt, generation, start, metrics
+        )
         if not buffer.is_last_rank:
             self.check.add(generation, start, metrics)
         losses = [*filter(is_loss, metrics)][:MAX_LOSSES]
         if losses:
-            buffer.watch = buffer.watch or self._begin_watch(generation, buffer.is_last_rank, {*losses, STAGE}, first_step)
+            buffer.watch = buffer.watch or self._begin_watch(
+                generation, buffer.is_last_rank, {*losses, STAGE}, first_step
+            )
             self.rise = buffer.watch.add(metrics) or self.rise
         buffer.stored = freed + len(values)
         if full:
@@ -218,30 +261,48 @@ class MetricRecorder:
         return full
 
     def _find_earlier_rise(self, generation: int) -> None:
-        """Check the history if a resumed generation has ended without reporting a loss, and so without a watch."""
+        """Check the history if a resumed generation has ended without reporting a loss, and so
+        without a watch.
+        """
         resume = self.check.pending.get(generation)
-        if resume is None or any(buffer.watch for number, buffer in self._open_buffers() if number == generation):
+        if resume is None or any(
+            buffer.watch for number, buffer in self._open_buffers() if number == generation
+        ):
             return
         for is_last_rank in (False, True):
-            losses = [*filter(is_loss, SegmentStore(self._url, is_last_rank=is_last_rank).names())][:MAX_LOSSES]
+            losses = [*filter(is_loss, SegmentStore(self._url, is_last_rank=is_last_rank).names())][
+                :MAX_LOSSES
+            ]
             if losses:
                 self._begin_watch(generation, is_last_rank, {*losses, STAGE}, resume.step + 1)
 
-    def _begin_watch(self, generation: int, is_last_rank: bool, names: set[str], first_step: int) -> LossRiseWatch:
-        """Return a watch that knows the losses from before a restart. Report their rise, because its alarm may have been lost."""
+    def _begin_watch(
+        self, generation: int, is_last_rank: bool, names: set[str], first_step: int
+    ) -> LossRiseWatch:
+        """Return a watch that knows the losses from before a restart.
+
+        Report their rise, because its alarm may have been lost.
+        """
         watch = LossRiseWatch(generation)
         history = SegmentStore(self._url, (self._attempt, generation), is_last_rank)
         if first_step > 1 and (starts := history.starts()):
             earlier = read_around_resume(history, names, min(starts.values()), first_step - 1)
             # An older rise may only be the gap in what we have read.
             for last in (first_step - PAST_STEPS // 2, first_step - 1):
-                rise = watch.add({name: slice_series(series, 0, last) for name, series in earlier.items()})
+                rise = watch.add(
+                    {name: slice_series(series, 0, last) for name, series in earlier.items()}
+                )
             self.rise = replace(rise, is_from_history=True) if rise else self.rise
         return watch
 
 
 def _by_name(names: list[str], values: NDArray[np.float64]) -> dict[str, SeriesArray]:
     """Split a buffer's values into series. If masking made two names equal, the later one wins."""
-    steps, times, numbers, readings = values.take(values[:, 2].astype(np.uint16).argsort(kind="stable"), axis=0).T
-    parts = np.split(build_series(steps, times.clip(0, LATEST), readings), numbers.searchsorted(range(1, len(names))))
+    steps, times, numbers, readings = values.take(
+        values[:, 2].astype(np.uint16).argsort(kind="stable"), axis=0
+    ).T
+    parts = np.split(
+        build_series(steps, times.clip(0, LATEST), readings),
+        numbers.searchsorted(range(1, len(names))),
+    )
     return {name: series for name, series in zip(names, parts, strict=False) if len(series)}

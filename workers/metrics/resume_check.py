@@ -1,4 +1,7 @@
-"""Compares the first losses after each resume with the job's history. It runs in the recorder's thread, so no rank waits for it."""
+"""Compares the first losses after each resume with the job's history.
+
+It runs in the recorder's thread, so no rank waits for it.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +40,18 @@ class _PendingResume:
 
 
 class LossJumpCheck:
-    """``warnings``: (the generation before the resume, text) for each resume at which a curve jumped, oldest first."""
+    """``warnings``: (the generation before the resume, text) for each resume at which a curve
+    jumped, oldest first.
+    """
 
     def __init__(self) -> None:
         self.warnings: list[tuple[int, str]] = []
         self.pending: dict[int, _PendingResume] = {}  # by generation
 
     def launched(self, spec: GroupSpec, generation: int, step: int) -> None:
-        """Expect the metrics of a generation that continues after ``step``. 0: from scratch, or rank 0 runs on another node."""
+        """Expect the metrics of a generation that continues after ``step``. 0: from scratch, or
+        rank 0 runs on another node.
+        """
         if step:
             self.pending[generation] = _PendingResume(spec, step)
 
@@ -55,20 +62,37 @@ class LossJumpCheck:
         if pending is None or first_step != pending.step + 1:
             return
         names = [*filter(is_loss, metrics)][:MAX_METRICS]
-        new = {name: slice_series(metrics.get(name, EMPTY), 0, pending.step + NEW_STEPS)[: WINDOWS[-1]].copy() for name in names}
-        pending.changed |= sum(map(len, new.values())) > sum(len(pending.new[name]) for name in pending.new.keys() - {STAGE})
-        pending.new = new | {STAGE: slice_series(metrics.get(STAGE, EMPTY), 0, pending.step + NEW_STEPS).copy()}
+        new = {
+            name: slice_series(metrics.get(name, EMPTY), 0, pending.step + NEW_STEPS)[
+                : WINDOWS[-1]
+            ].copy()
+            for name in names
+        }
+        pending.changed |= sum(map(len, new.values())) > sum(
+            len(pending.new[name]) for name in pending.new.keys() - {STAGE}
+        )
+        pending.new = new | {
+            STAGE: slice_series(metrics.get(STAGE, EMPTY), 0, pending.step + NEW_STEPS).copy()
+        }
         late = any(series[-1, STEP] >= pending.step + NEW_STEPS for series in metrics.values())
         pending.complete = late or min(map(len, new.values()), default=0) == WINDOWS[-1]
 
     def compare(self, newest: int) -> None:
-        """Compare what has been added. Generations before ``newest`` report nothing more. Tries again next time if storage fails."""
+        """Compare what has been added.
+
+        Generations before ``newest`` report nothing more. Tries again next time if storage fails.
+        """
         for generation, pending in [*self.pending.items()]:
             try:
                 jumps = self._jumps(generation, pending) if pending.changed else []
             except Exception as error:  # storage libraries raise many types
                 if not pending.failed:
-                    _log.warning("comparing the metrics of generation %d with their history failed; trying again: %s", generation, error)
+                    _log.warning(
+                        "comparing the metrics of generation %d with their history failed; "
+                        "trying again: %s",
+                        generation,
+                        error,
+                    )
                 pending.failed = True
                 continue
             if jumps:
@@ -90,17 +114,26 @@ class LossJumpCheck:
         return find_jumps(pending.old, pending.new, ResumePoint(pending.step, earlier))
 
 
-def read_around_resume(history: SegmentStore, names: set[str], first: int, resumed: int) -> dict[str, SeriesArray]:
+def read_around_resume(
+    history: SegmentStore, names: set[str], first: int, resumed: int
+) -> dict[str, SeriesArray]:
     """Return the values of the job's first steps, and those around the resume."""
     border = max(first, resumed - PAST_STEPS)
     ranges = ((first, min(first + START_STEPS, border) - 1), (border, resumed + NEW_STEPS))
-    parts = [history.overview(names, low, high, high - low + 1) for low, high in ranges if low <= high]
-    return {name: np.concatenate([EMPTY, *(part.get(name, EMPTY) for part in parts)]) for name in names}
+    parts = [
+        history.overview(names, low, high, high - low + 1) for low, high in ranges if low <= high
+    ]
+    return {
+        name: np.concatenate([EMPTY, *(part.get(name, EMPTY) for part in parts)]) for name in names
+    }
 
 
 def _warning(jumps: list[LossJump], step: int) -> str:
-    changes = "; ".join(f"`{jump.metric}` went from {jump.old:.4g} to {jump.new:.4g}" for jump in jumps[:MAX_NAMED])
+    changes = "; ".join(
+        f"`{jump.metric}` went from {jump.old:.4g} to {jump.new:.4g}" for jump in jumps[:MAX_NAMED]
+    )
     return (
-        f"The curve jumped back to its start when training resumed after step {step}: {changes}. The restart may have lost the weights. "
+        f"The curve jumped back to its start when training resumed after step {step}: {changes}. "
+        "The restart may have lost the weights. "
         "Pass everything that training changes to `run.restore`, and do not reset it afterwards"
     )

@@ -1,7 +1,8 @@
 """The format of a segment: a file with the metrics of consecutive steps. PURE.
 
-It has three zlib blocks, each preceded by its length: an index in JSON, a summary with few points, and all points. An overview needs only
-the first two. A job can write to its own folder, so readers trust nothing in the file.
+It has three zlib blocks, each preceded by its length: an index in JSON, a summary with few points,
+and all points. An overview needs only the first two. A job can write to its own folder, so readers
+trust nothing in the file.
 """
 
 from __future__ import annotations
@@ -16,7 +17,17 @@ import numpy as np
 
 from keepstep.protocol.status_page import MAX_STEP
 from keepstep.rank.reporting.metric_buffer import MAX_NAME_BYTES, MAX_NAMES
-from workers.metrics.series import COUNT, EMPTY, MEAN, STEP, TIME, SeriesArray, build_series, choose_level, coarsen_series
+from workers.metrics.series import (
+    COUNT,
+    EMPTY,
+    MEAN,
+    STEP,
+    TIME,
+    SeriesArray,
+    build_series,
+    choose_level,
+    coarsen_series,
+)
 
 MAX_POINTS = 1 << 16  # of all metrics together
 SUMMARY_POINTS = 1024
@@ -43,31 +54,70 @@ class SegmentContents:
 
 
 def summarize_metrics(metrics: Mapping[str, SeriesArray]) -> SegmentContents:
-    levels = {name: choose_level(series, SUMMARY_POINTS // len(metrics)) for name, series in metrics.items()}
-    summary = {name: coarsen_series(series, levels[name]).copy() for name, series in metrics.items()}
-    return SegmentContents(summary, levels, max((int(series[-1, STEP]) for series in summary.values()), default=0))
+    levels = {
+        name: choose_level(series, SUMMARY_POINTS // len(metrics))
+        for name, series in metrics.items()
+    }
+    summary = {
+        name: coarsen_series(series, levels[name]).copy() for name, series in metrics.items()
+    }
+    return SegmentContents(
+        summary, levels, max((int(series[-1, STEP]) for series in summary.values()), default=0)
+    )
 
 
 def encode_segment(metrics: Mapping[str, SeriesArray]) -> bytes:
     summary = summarize_metrics(metrics)
-    index = [[name, summary.levels[name], len(summary.series[name]), len(series)] for name, series in metrics.items()]
-    blocks = [zlib.compress(data, 1) for data in (json.dumps(index).encode(), _pack(summary.series.values()), _pack(metrics.values()))]
+    index = [
+        [name, summary.levels[name], len(summary.series[name]), len(series)]
+        for name, series in metrics.items()
+    ]
+    blocks = [
+        zlib.compress(data, 1)
+        for data in (
+            json.dumps(index).encode(),
+            _pack(summary.series.values()),
+            _pack(metrics.values()),
+        )
+    ]
     return b"".join(len(block).to_bytes(4) + block for block in blocks)
 
 
 def decode_segment(read: Callable[[int], bytes], *, summary: bool) -> SegmentContents:
-    """Return the summary or all points. ``read`` returns the next bytes of the file. Raises Damaged."""
+    """Return the summary or all points.
+
+    ``read`` returns the next bytes of the file. Raises Damaged.
+    """
     try:
         index, data = json.loads(_block(read, _MAX_INDEX)), _block(read)
         counts = {name: int(few if summary else count) for name, _, few, count in index}
-        _require(len(counts) <= MAX_NAMES and sum(counts.values()) <= (SUMMARY_POINTS if summary else MAX_POINTS))
-        _require(all(len(name.encode()) <= MAX_NAME_BYTES and count > 0 for name, count in counts.items()))
-        points = _unpack(data if summary else _block(read), sum(counts.values()))
-        series = {name: points[end - counts[name] : end] for name, end in zip(counts, accumulate(counts.values()), strict=True)}
-        return SegmentContents(
-            series, {name: int(level) if summary else 0 for name, level, _, _ in index}, int(points[:, STEP].max(initial=0))
+        _require(
+            len(counts) <= MAX_NAMES
+            and sum(counts.values()) <= (SUMMARY_POINTS if summary else MAX_POINTS)
         )
-    except (ValueError, TypeError, AttributeError, OverflowError, RecursionError, zlib.error) as error:
+        _require(
+            all(
+                len(name.encode()) <= MAX_NAME_BYTES and count > 0 for name, count in counts.items()
+            )
+        )
+        points = _unpack(data if summary else _block(read), sum(counts.values()))
+        series = {
+            name: points[end - counts[name] : end]
+            for name, end in zip(counts, accumulate(counts.values()), strict=True)
+        }
+        return SegmentContents(
+            series,
+            {name: int(level) if summary else 0 for name, level, _, _ in index},
+            int(points[:, STEP].max(initial=0)),
+        )
+    except (
+        ValueError,
+        TypeError,
+        AttributeError,
+        OverflowError,
+        RecursionError,
+        zlib.error,
+    ) as error:
         raise DamagedSegmentError(type(error).__name__) from error
 
 
@@ -79,11 +129,16 @@ def _block(read: Callable[[int], bytes], limit: int = _MAX_BLOCK) -> bytes:
 
 
 def _pack(series: Iterable[SeriesArray]) -> bytes:
-    """Store steps and milliseconds as differences, and bytes of the same significance together. Both help compression."""
+    """Store steps and milliseconds as differences, and bytes of the same significance together.
+
+    Both help compression.
+    """
     points = np.concatenate([EMPTY, *series])
     differences = np.diff(np.rint(points[:, :MEAN] * (1, 1000)).astype("<i8"), axis=0, prepend=0)
     values = points[:, MEAN : MEAN + 1 if (points[:, COUNT] == 1).all() else None].astype("<f4")
-    return b"".join(np.ascontiguousarray(part).view(np.uint8).T.tobytes() for part in (differences, values))
+    return b"".join(
+        np.ascontiguousarray(part).view(np.uint8).T.tobytes() for part in (differences, values)
+    )
 
 
 def _unpack(data: bytes, count: int) -> SeriesArray:
@@ -91,7 +146,9 @@ def _unpack(data: bytes, count: int) -> SeriesArray:
     if not count:
         return EMPTY
     rows = np.frombuffer(data, np.uint8).reshape(-1, count).T.copy()
-    points = np.hstack([rows[:, :16].view("<i8").cumsum(axis=0) / (1, 1000), rows[:, 16:].view("<f4")])
+    points = np.hstack(
+        [rows[:, :16].view("<i8").cumsum(axis=0) / (1, 1000), rows[:, 16:].view("<f4")]
+    )
     if len(data) == count * _VALUE_BYTES:
         points = build_series(*points.T)
     _require(points[:, STEP].min() > 0 and points[:, STEP].max() <= MAX_STEP)

@@ -1,10 +1,12 @@
 """The series of one metric, and how it shrinks to fewer points. PURE.
 
-A series is an array of shape (points, 6), ordered by step. A point stands for a bucket of steps. It has the step and Unix time of the
-bucket's last value, then the mean, minimum, maximum and number of its values. The mean is NaN if any value was NaN or infinite. Minimum and
-maximum ignore such values.
+A series is an array of shape (points, 6), ordered by step. A point stands for a bucket of steps. It
+has the step and Unix time of the bucket's last value, then the mean, minimum, maximum and number of
+its values. The mean is NaN if any value was NaN or infinite. Minimum and maximum ignore such
+values.
 
-Buckets of level n are 2**n steps wide and start at step 1. They nest, so shrinking in stages gives the same result as shrinking at once.
+Buckets of level n are 2**n steps wide and start at step 1. They nest, so shrinking in stages gives
+the same result as shrinking at once.
 """
 
 from __future__ import annotations
@@ -17,8 +19,13 @@ STEP, TIME, MEAN, MIN, MAX, COUNT = range(6)
 EMPTY: SeriesArray = np.empty((0, 6))
 
 
-def build_series(steps: NDArray[np.float64], times: NDArray[np.float64], values: NDArray[np.float64]) -> SeriesArray:
-    """Return a series with one point per value. Values beyond the range of 32-bit floats count as infinite."""
+def build_series(
+    steps: NDArray[np.float64], times: NDArray[np.float64], values: NDArray[np.float64]
+) -> SeriesArray:
+    """Return a series with one point per value.
+
+    Values beyond the range of 32-bit floats count as infinite.
+    """
     finite = np.where(np.abs(values) <= np.finfo(np.float32).max, values, np.nan)
     return np.column_stack([steps, times, finite, finite, finite, np.ones(len(steps))])
 
@@ -51,13 +58,19 @@ def coarsen_series(series: SeriesArray, level: int) -> SeriesArray:
 
 
 def _borders(series: SeriesArray) -> NDArray[np.int64]:
-    """Return a number for each pair of neighbors. Its bit length is the lowest level at which they share a bucket."""
+    """Return a number for each pair of neighbors.
+
+    Its bit length is the lowest level at which they share a bucket.
+    """
     offsets = series[:, STEP].astype(np.int64) - 1
     return offsets[1:] ^ offsets[:-1]
 
 
 class SeriesDownsampler:
-    """Joins consecutive pieces into a series of at most ``points``, in bounded memory. ``level`` only rises."""
+    """Joins consecutive pieces into a series of at most ``points``, in bounded memory.
+
+    ``level`` only rises.
+    """
 
     def __init__(self, points: int, level: int = 0) -> None:
         self.level = level

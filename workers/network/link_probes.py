@@ -1,7 +1,8 @@
 """Probe the network links to the two neighbors of a node.
 
-A probe is a TCP handshake with the neighbor's inbox. Kernels answer it, so a busy process never looks like a broken link. It also needs
-both directions, so the two ends of a link notice a break at the same time. ``workers.policy.membership.lost_nodes`` relies on that.
+A probe is a TCP handshake with the neighbor's inbox. Kernels answer it, so a busy process never
+looks like a broken link. It also needs both directions, so the two ends of a link notice a break at
+the same time. ``workers.policy.membership.lost_nodes`` relies on that.
 """
 
 from __future__ import annotations
@@ -29,9 +30,12 @@ _RESET = struct.pack("ii", 1, 0)  # closes without leaving a socket in TIME_WAIT
 
 
 def silence_limit(seconds: float) -> float:
-    """Return the seconds of silence after which this node counts as cut off, if that is ``seconds`` on a real network.
+    """Return the seconds of silence after which this node counts as cut off, if that is ``seconds``
+    on a real network.
 
-    A cluster on one machine has no network that could fail. There, silence means that it is busy or a process has died."""
+    A cluster on one machine has no network that could fail. There, silence means that it is busy or
+    a process has died.
+    """
     return math.inf if is_only_machine() else seconds
 
 
@@ -72,7 +76,11 @@ def _is_connected(connection: socket.socket) -> bool:
 
 
 class LinkMonitor:
-    """The links of one node. Call ``probe`` every PROBE_S seconds. ``limit_s`` never grows, because the coordinator relies on it."""
+    """The links of one node.
+
+    Call ``probe`` every PROBE_S seconds. ``limit_s`` never grows, because the coordinator relies on
+    it.
+    """
 
     def __init__(self, network_s: float | Literal["auto"]) -> None:
         self._auto = network_s == "auto"
@@ -83,7 +91,9 @@ class LinkMonitor:
         """Probe these neighbors from now on."""
         for address in self._probes.keys() - set(neighbors):
             self._probes[address].close()
-        self._probes = {address: self._probes.get(address) or _LinkProbe(address) for address in neighbors}
+        self._probes = {
+            address: self._probes.get(address) or _LinkProbe(address) for address in neighbors
+        }
 
     def probe(self, restart_is_cheap: bool) -> None:
         if self._auto and restart_is_cheap:
@@ -95,5 +105,7 @@ class LinkMonitor:
         """Return the links that have been silent for ``limit_s`` seconds."""
         first_s = min(self.limit_s, silence_limit(FIRST_CONTACT_S)) if self._auto else self.limit_s
         return tuple(
-            BrokenLink(p.address, p.silent_s) for p in self._probes.values() if p.silent_s >= (self.limit_s if p.worked else first_s)
+            BrokenLink(p.address, p.silent_s)
+            for p in self._probes.values()
+            if p.silent_s >= (self.limit_s if p.worked else first_s)
         )

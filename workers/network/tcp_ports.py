@@ -1,8 +1,9 @@
 """Reserve the ports at which the ranks of a generation meet.
 
-Some libraries also use the ports after the given one. So each job gets a block, outside the range for outgoing connections. While a job
-uses a block, it holds a Unix socket named after it, so no other job on the machine takes the same one. The kernel frees the socket with its
-process, and separates such names by network namespace, just like ports.
+Some libraries also use the ports after the given one. So each job gets a block, outside the range
+for outgoing connections. While a job uses a block, it holds a Unix socket named after it, so no
+other job on the machine takes the same one. The kernel frees the socket with its process, and
+separates such names by network namespace, just like ports.
 """
 
 from __future__ import annotations
@@ -23,11 +24,17 @@ OUTGOING = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 def list_port_blocks(low: int, high: int) -> list[int]:
     """Return the first port of each block outside ``low`` to ``high``."""
-    return [port for port in range(FIRST, LAST - BLOCK + 2, BLOCK) if port + BLOCK <= low or port > high]
+    return [
+        port for port in range(FIRST, LAST - BLOCK + 2, BLOCK) if port + BLOCK <= low or port > high
+    ]
 
 
 class PortBlock:
-    """A reserved block. Its first port is bound but does not listen: a rank can bind it, but the kernel gives it to no one else."""
+    """A reserved block.
+
+    Its first port is bound but does not listen: a rank can bind it, but the kernel gives it to no
+    one else.
+    """
 
     def __init__(self, host: str) -> None:
         """Reserve a random free block. If there is none, let the kernel choose a single port."""
@@ -35,7 +42,9 @@ class PortBlock:
         low, high = map(int, OUTGOING.read_text().split())
         free = list_port_blocks(low, high)
         random.shuffle(free)
-        self.port = next((port for port in free if self._take(host, port)), 0) or self._bind(host, 0)
+        self.port = next((port for port in free if self._take(host, port)), 0) or self._bind(
+            host, 0
+        )
 
     def _take(self, host: str, port: int) -> bool:
         name = socket.socket(socket.AF_UNIX)
@@ -67,14 +76,20 @@ class PortBlock:
 
 
 class ReservedPorts:
-    """The blocks of the newest generation. A new generation gets other ones, and frees the previous ones."""
+    """The blocks of the newest generation.
+
+    A new generation gets other ones, and frees the previous ones.
+    """
 
     def __init__(self) -> None:
         self._blocks: list[PortBlock] = []
         self._generation: int | None = None
 
     def reserve(self, generation: int, host: str, count: int) -> list[int]:
-        """Return the first port of ``count`` blocks. Within a generation, the answer stays the same."""
+        """Return the first port of ``count`` blocks.
+
+        Within a generation, the answer stays the same.
+        """
         if not self._blocks or self._generation != generation:
             fresh = [PortBlock(host) for _ in range(count)]
             self.free()

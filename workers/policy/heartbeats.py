@@ -1,4 +1,7 @@
-"""PURE: how often agents report while nothing changes. They report every change that matters at once."""
+"""PURE: how often agents report while nothing changes.
+
+They report every change that matters at once.
+"""
 
 from __future__ import annotations
 
@@ -7,5 +10,7 @@ PER_SECOND = 256  # heartbeats that a coordinator gets at most
 
 
 def heartbeat_s(nodes: int) -> float:
-    """Return the seconds between two heartbeats of an agent: 0.5 up to 128 nodes, and 4 with 1,024."""
+    """Return the seconds between two heartbeats of an agent: 0.5 up to 128 nodes, and 4
+    with 1,024.
+    """
     return max(SHORTEST_S, nodes / PER_SECOND)

@@ -1,7 +1,8 @@
-"""PURE: decides what a coordinator does next. ``decide`` returns the new state, actions, a reason and when to look again.
+"""PURE: decides what a coordinator does next.
 
-Actions are idempotent and repeated until their effect is visible. A generation starts only when no process of an earlier one is left on
-any node. An outcome never changes.
+``decide`` returns the new state, actions, a reason and when to look again. Actions are idempotent
+and repeated until their effect is visible. A generation starts only when no process of an earlier
+one is left on any node. An outcome never changes.
 """
 
 from __future__ import annotations
@@ -18,7 +19,12 @@ from workers.policy.diagnosis.counted_steps import follow_reporting, remember_co
 from workers.policy.diagnosis.incidents import mark_training, remember_last_step, with_witnesses
 from workers.policy.diagnosis.lost_progress import remember_later_stage, remember_start
 from workers.policy.diagnosis.protection import judge_protection, remember_protection
-from workers.policy.diagnosis.rank_progress import can_unstage, mark_ended_if_raised, report_nonfinite, training_since
+from workers.policy.diagnosis.rank_progress import (
+    can_unstage,
+    mark_ended_if_raised,
+    report_nonfinite,
+    training_since,
+)
 from workers.policy.diagnosis.verdict import (
     has_failed,
     has_only_secondary_failures,
@@ -32,12 +38,29 @@ from workers.policy.integrity.divergence import handle_divergence
 from workers.policy.integrity.replicas import compare_replicas, repair_replicas, separate_replicas
 from workers.policy.integrity.rollback import finish_rollback
 from workers.policy.integrity.second_try import settle_errors
-from workers.policy.integrity.step_replay import find_wrong_ending, release_held, warn_if_interrupted
+from workers.policy.integrity.step_replay import (
+    find_wrong_ending,
+    release_held,
+    warn_if_interrupted,
+)
 from workers.policy.integrity.verification import complete_incidents, is_needless_jump, judge_resume
 from workers.policy.membership.active_nodes import choose_active_nodes, update_membership
 from workers.policy.membership.lost_nodes import list_link_failures
-from workers.policy.model.actions import CoordinatorAction, LaunchGeneration, ReleaseNode, TerminateRanks, UnstageCheckpoints
-from workers.policy.model.group import ONE_CLEANING_S, REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
+from workers.policy.model.actions import (
+    CoordinatorAction,
+    LaunchGeneration,
+    ReleaseNode,
+    TerminateRanks,
+    UnstageCheckpoints,
+)
+from workers.policy.model.group import (
+    ONE_CLEANING_S,
+    REPEAT_S,
+    CoordinatorState,
+    Group,
+    GroupDecision,
+    Transition,
+)
 from workers.policy.model.observation import (
     AGENT_LOST_S,
     AGENT_RETURN_S,
@@ -48,11 +71,27 @@ from workers.policy.model.observation import (
     list_lost_agents,
     list_rank_reports,
 )
-from workers.policy.preemption import end_undersized_group, has_started_small, is_at_rung, save_and_vacate
+from workers.policy.preemption import (
+    end_undersized_group,
+    has_started_small,
+    is_at_rung,
+    save_and_vacate,
+)
 from workers.policy.recovery.hang_check import check_hang
 from workers.policy.recovery.last_copy import save_copy
-from workers.policy.recovery.node_replacement import begin_move, finish_move, handle_lost_nodes, needs_node_change, replace_nodes
-from workers.policy.recovery.node_shutdowns import follow_shutdowns, has_own_progress, must_save_now, would_strand_files
+from workers.policy.recovery.node_replacement import (
+    begin_move,
+    finish_move,
+    handle_lost_nodes,
+    needs_node_change,
+    replace_nodes,
+)
+from workers.policy.recovery.node_shutdowns import (
+    follow_shutdowns,
+    has_own_progress,
+    must_save_now,
+    would_strand_files,
+)
 from workers.policy.recovery.on_failure import (
     LAUNCH_S,
     abandon_repeat,
@@ -69,10 +108,22 @@ from workers.policy.recovery.on_failure import (
 from workers.policy.recovery.output_wait import await_outputs
 from workers.policy.recovery.restore_choice import decide_locating, decide_staging
 from workers.policy.recovery.script_checkpoints import blame_checkpoint
-from workers.policy.recovery.serving_ranks import advance_rank_restarts, list_needed_serving_ranks, restart_after_failure
+from workers.policy.recovery.serving_ranks import (
+    advance_rank_restarts,
+    list_needed_serving_ranks,
+    restart_after_failure,
+)
 from workers.policy.recovery.state_wait import await_state, is_awaiting_state
 from workers.policy.recovery.storage_wait import await_storage, blame_storage
-from workers.policy.shutdown import decide_closing, decide_ended, decide_ending, decide_saving, end_idle_group, finish_group, lose_group
+from workers.policy.shutdown import (
+    decide_closing,
+    decide_ended,
+    decide_ending,
+    decide_saving,
+    end_idle_group,
+    finish_group,
+    lose_group,
+)
 from workers.policy.snapshots.copy_holders import direct_copies, update_copy_holder
 
 REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are secondary
@@ -97,11 +148,20 @@ def decide_group(group: Group, seen: GroupObservation, now: float) -> GroupDecis
     while isinstance(turn, Group):
         turn = _decide_transition(turn, seen, now)
     group, restarts = advance_rank_restarts(warn_if_interrupted(group, turn.group, now), now)
-    group = complete_incidents(judge_resume(group, seen, now, is_over=group.stage is CoordinatorState.ENDED))
+    group = complete_incidents(
+        judge_resume(group, seen, now, is_over=group.stage is CoordinatorState.ENDED)
+    )
     group, actions = decide_checkpointing(group, seen, now)
     group, sending = direct_copies(group, seen, now)
     actions += (*separate_replicas(group, seen), *sending)
-    actions = (*turn.actions, *restarts, *tasks, *actions, *release_held(group, seen), *map(ReleaseNode, group.membership.retired))
+    actions = (
+        *turn.actions,
+        *restarts,
+        *tasks,
+        *actions,
+        *release_held(group, seen),
+        *map(ReleaseNode, group.membership.retired),
+    )
     return replace(turn, group=update_time_account(group, now), actions=actions)
 
 
@@ -116,21 +176,32 @@ def _decide_transition(group: Group, seen: GroupObservation, now: float) -> Tran
     diverged = handle_divergence(group, seen, now)
     if diverged is not None:
         return diverged
-    if group.stage is CoordinatorState.FINISHING and (repair := repair_replicas(group, now)) is not None:
+    if (
+        group.stage is CoordinatorState.FINISHING
+        and (repair := repair_replicas(group, now)) is not None
+    ):
         return repair
     if group.end is not None and (group.stage in _ENDS_AT_ONCE or is_awaiting_state(group, seen)):
         group = end_idle_group(group, now)
-    if group.membership.should_vacate and group.stage in _BETWEEN_GENERATIONS and not _is_state_on_its_way(group):
+    if (
+        group.membership.should_vacate
+        and group.stage in _BETWEEN_GENERATIONS
+        and not _is_state_on_its_way(group)
+    ):
         group = group.go(CoordinatorState.SAVING, now)
     if must_save_now(group, seen, now):
         group = group.stop_training(CoordinatorState.SAVING, now)
     if group.membership.lost and group.stage in _BETWEEN_GENERATIONS:
         return handle_lost_nodes(group, seen, now)
-    if group.stage in (CoordinatorState.WARMING, CoordinatorState.LAUNCHING, CoordinatorState.TRAINING) and (
-        crash := judge_launcher_crash(group, seen, now)
-    ):
+    if group.stage in (
+        CoordinatorState.WARMING,
+        CoordinatorState.LAUNCHING,
+        CoordinatorState.TRAINING,
+    ) and (crash := judge_launcher_crash(group, seen, now)):
         return (
-            handle_unready_nodes(group, seen, now, crash) if group.stage is CoordinatorState.WARMING else handle_failure(group, now, crash)
+            handle_unready_nodes(group, seen, now, crash)
+            if group.stage is CoordinatorState.WARMING
+            else handle_failure(group, now, crash)
         )
     return await_storage(group, seen, now) or _HANDLERS[group.stage](group, seen, now)
 
@@ -141,13 +212,28 @@ def _is_state_on_its_way(group: Group) -> bool:
 
 
 def _end_must_wait(group: Group, seen: GroupObservation, now: float) -> bool:
-    """Return whether a request to save and end must wait, because the state is still on its way to the nodes that train."""
+    """Return whether a request to save and end must wait, because the state is still on its way to
+    the nodes that train.
+    """
     is_cancel = seen.end is not None and not seen.end.will_resume
-    if is_cancel and group.storage_wait is not None and now - group.storage_wait.since > SHORT_OUTAGE_S:
+    if (
+        is_cancel
+        and group.storage_wait is not None
+        and now - group.storage_wait.since > SHORT_OUTAGE_S
+    ):
         return False
-    if is_cancel and group.membership.lost and not group.membership.spares and choose_active_nodes(group, now) is None:
+    if (
+        is_cancel
+        and group.membership.lost
+        and not group.membership.spares
+        and choose_active_nodes(group, now) is None
+    ):
         return False  # a cancelled job gets no more nodes
-    changing = group.fetching or group.membership.is_untried or bool(group.membership.lost and group.membership.spares)
+    changing = (
+        group.fetching
+        or group.membership.is_untried
+        or bool(group.membership.lost and group.membership.spares)
+    )
     return seen.end is not None and seen.end.save and changing and now - seen.end.at < SETTLE_S
 
 
@@ -163,13 +249,23 @@ def _record_observation(group: Group, seen: GroupObservation, now: float) -> Gro
     for note in seen.notes:
         if is_needless_jump(group, note) or is_known_cleaning(group, note, now):
             continue
-        if not (note.again and any((e.reason, e.message, e.rank) == (note.reason, note.text, note.rank) for e in group.log.events)):
+        if not (
+            note.again
+            and any(
+                (e.reason, e.message, e.rank) == (note.reason, note.text, note.rank)
+                for e in group.log.events
+            )
+        ):
             group = group.with_event(now, note.reason, note.text, note.rank, note.generation)
     group = remember_last_step(group, seen.last_step)
     group = set_preparing(group, _describe_preparation(group, seen), now)
     if group.spec.roles:
         group = replace(
-            group, serving=tuple(mark_ended_if_raised(r, now) for r in list_rank_reports(group, seen, serving=True)) or group.serving
+            group,
+            serving=tuple(
+                mark_ended_if_raised(r, now) for r in list_rank_reports(group, seen, serving=True)
+            )
+            or group.serving,
         )
     ranks = list_rank_reports(group, seen)
     if not ranks:
@@ -182,7 +278,12 @@ def _record_observation(group: Group, seen: GroupObservation, now: float) -> Gro
     group = settle_errors(report_nonfinite(group, ranks, now), now)
     steps = [r.step for r in ranks if r.step and not r.counted]
     best = max([*steps, group.progress.best_step or 0]) or None
-    longest = max([group.progress.longest_pause, *(r.longest_pause for r in ranks if r.longest_pause is not None)])
+    longest = max(
+        [
+            group.progress.longest_pause,
+            *(r.longest_pause for r in ranks if r.longest_pause is not None),
+        ]
+    )
     group = remember_counted(group, ranks).with_progress(best_step=best, longest_pause=longest)
     return remember_protection(remember_later_stage(group, now), now)
 
@@ -191,7 +292,11 @@ def _describe_preparation(group: Group, seen: GroupObservation) -> str:
     busy = [(a.index, a.status.preparing) for a in seen.agents if a.status and a.status.preparing]
     if not busy:
         return ""
-    others = f", and {len(busy) - 1} more node{'s are' if len(busy) > 2 else ' is'} not ready either" if len(busy) > 1 else ""
+    others = (
+        f", and {len(busy) - 1} more node{'s are' if len(busy) > 2 else ' is'} not ready either"
+        if len(busy) > 1
+        else ""
+    )
     return f"node {group.place(busy[0][0]).label} is {busy[0][1]}{others}"
 
 
@@ -199,8 +304,12 @@ def _decide_placing(group: Group, seen: GroupObservation, now: float) -> Transit
     if all(a.status is not None and a.missing_since is None for a in seen.agents):
         return group.go(CoordinatorState.WARMING, now)
     if now - group.since > PLACING_S:
-        silent = format_node_names(group, [a for a in seen.agents if a.status is None or a.missing_since is not None])
-        text = f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: {silent}"
+        silent = format_node_names(
+            group, [a for a in seen.agents if a.status is None or a.missing_since is not None]
+        )
+        text = (
+            f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: {silent}"
+        )
         return lose_group(group, now, Reason.START_TIMEOUT, text)
     return GroupDecision(group, (), "WaitingForAgents", group.since + PLACING_S)
 
@@ -208,10 +317,19 @@ def _decide_placing(group: Group, seen: GroupObservation, now: float) -> Transit
 def _decide_warming(group: Group, seen: GroupObservation, now: float) -> Transition:
     gone = list_lost_agents(seen, now)
     if gone and now - group.since > AGENT_RETURN_S:
-        return lose_group(group, now, Reason.NODE_LOST, f"the agent on node {group.place(gone[0].index).label} was lost")
+        return lose_group(
+            group,
+            now,
+            Reason.NODE_LOST,
+            f"the agent on node {group.place(gone[0].index).label} was lost",
+        )
     problem = judge_start_problem(group, seen, now)
-    all_reported = all(a.status is not None and (a.status.ready or a.status.problem) for a in seen.agents)
-    if problem is not None and (all_reported or problem.kind == FailureClass.USER or now - group.since > PROBLEM_REPORTS_S):
+    all_reported = all(
+        a.status is not None and (a.status.ready or a.status.problem) for a in seen.agents
+    )
+    if problem is not None and (
+        all_reported or problem.kind == FailureClass.USER or now - group.since > PROBLEM_REPORTS_S
+    ):
         return handle_unready_nodes(group, seen, now, problem)
     if not gone and all(a.status is not None and a.status.ready for a in seen.agents):
         return _start_generation(group, seen, now)
@@ -221,7 +339,10 @@ def _decide_warming(group: Group, seen: GroupObservation, now: float) -> Transit
 
 
 def _start_generation(group: Group, seen: GroupObservation, now: float) -> Group:
-    """Start the next generation with the current agents. It begins by locating the state to restore."""
+    """Start the next generation with the current agents.
+
+    It begins by locating the state to restore.
+    """
     incarnations = {a.index: a.status.incarnation for a in seen.agents if a.status}
     return replace(group.go(CoordinatorState.LOCATING, now), incarnations=incarnations)
 
@@ -238,18 +359,32 @@ def _decide_launching(group: Group, seen: GroupObservation, now: float) -> Trans
         return handle_failure(group, now, problem)
     if now - group.since > LAUNCH_S + group.spec.timeouts.prepare_s * is_copying_files(seen):
         return handle_failure(group, now, launch_timeout_verdict(now))
-    await_step = max(group.progress.best_step or group.progress.counted_step or 0, group.restore.reached_step) + 1
-    return GroupDecision(group, (LaunchGeneration(group.generation.number, group.restore, await_step),), "Launching", now + REPEAT_S)
+    await_step = (
+        max(
+            group.progress.best_step or group.progress.counted_step or 0, group.restore.reached_step
+        )
+        + 1
+    )
+    return GroupDecision(
+        group,
+        (LaunchGeneration(group.generation.number, group.restore, await_step),),
+        "Launching",
+        now + REPEAT_S,
+    )
 
 
 def _decide_training(group: Group, seen: GroupObservation, now: float) -> Transition:
     ranks = tuple(mark_ended_if_raised(r, now) for r in list_rank_reports(group, seen))
     end = group.end
     if end is not None and any(r.ended_at is None for r in ranks):
-        group = group.with_event(now, EventReason.ENDING, f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s").go(
-            CoordinatorState.ENDING, now
+        group = group.with_event(
+            now,
+            EventReason.ENDING,
+            f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s",
+        ).go(CoordinatorState.ENDING, now)
+        return GroupDecision(
+            group, (TerminateRanks(group.generation.number),), "EndRequested", now + end.grace_s
         )
-        return GroupDecision(group, (TerminateRanks(group.generation.number),), "EndRequested", now + end.grace_s)
     refusal = judge_protection(group, ranks, now)
     if refusal is not None:
         return handle_failure(group, now, refusal)
@@ -259,23 +394,31 @@ def _decide_training(group: Group, seen: GroupObservation, now: float) -> Transi
     judged = (*ranks, *list_needed_serving_ranks(group, ranks))
     disturbed = find_node_failure(group, seen, now)
     verdict = judge_failure(judged)
-    if disturbed is not None and (verdict is None or all(is_secondary_failure(r) for r in judged if has_failed(r))):
+    if disturbed is not None and (
+        verdict is None or all(is_secondary_failure(r) for r in judged if has_failed(r))
+    ):
         return handle_failure(group, now, with_witnesses(disturbed, group, seen))
     moving = finish_move(group, seen, ranks, now)
     if moving is not None:
         return moving
     if verdict is not None:
-        if has_only_secondary_failures(judged) and now < (until := _cause_known_at(seen, verdict.at)):
+        if has_only_secondary_failures(judged) and now < (
+            until := _cause_known_at(seen, verdict.at)
+        ):
             return GroupDecision(group, (), "WaitingForCulprit", until)
         excused = blame_storage(group, seen, now, verdict)
-        return excused or restart_after_failure(group, ranks, now, blame_checkpoint(verdict, seen, ranks, group.history.failures))
+        return excused or restart_after_failure(
+            group, ranks, now, blame_checkpoint(verdict, seen, ranks, group.history.failures)
+        )
     all_exited = len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks)
     if (
         has_started_small(group)
         and not all(r.elastic for r in ranks)
         and (all_exited or (training_since(group, ranks, now) or math.inf) <= now)
     ):
-        return end_undersized_group(group, now, "its script does not allow that; see `elastic` in `run.restore`")
+        return end_undersized_group(
+            group, now, "its script does not allow that; see `elastic` in `run.restore`"
+        )
     if all_exited:
         return _handle_clean_exit(group, seen, ranks, now)
     if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:
@@ -283,7 +426,9 @@ def _decide_training(group: Group, seen: GroupObservation, now: float) -> Transi
     return await_state(group, seen, now) or _watch_progress(group, seen, ranks, now)
 
 
-def _watch_progress(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> Transition:
+def _watch_progress(
+    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+) -> Transition:
     """Check the progress of running ranks, and move them if better nodes are ready."""
     hang = check_hang(group, seen, ranks, now)
     if hang.verdict is not None:
@@ -291,41 +436,73 @@ def _watch_progress(group: Group, seen: GroupObservation, ranks: tuple[RankRepor
         if excused is not None:
             return excused
         return (
-            handle_failure(hang.group, now, hang.verdict) if hang.all_ranks else restart_after_failure(hang.group, ranks, now, hang.verdict)
+            handle_failure(hang.group, now, hang.verdict)
+            if hang.all_ranks
+            else restart_after_failure(hang.group, ranks, now, hang.verdict)
         )
     group = hang.group
     freed: tuple[CoordinatorAction, ...] = (
-        (UnstageCheckpoints(),) if any(a.status and a.status.staged for a in seen.agents) and can_unstage(group, ranks) else ()
+        (UnstageCheckpoints(),)
+        if any(a.status and a.status.staged for a in seen.agents) and can_unstage(group, ranks)
+        else ()
     )
     if not group.generation.training:
         ready_at = training_since(group, ranks, now)
         if ready_at is not None and ready_at <= now:
             group = mark_training(group, ranks, now)
         elif not has_own_progress(group, seen):
-            look_again_at = min(t for t in (ready_at, hang.look_again_at, now + 60.0) if t is not None)
-            return GroupDecision(group, (*freed, *hang.actions), "WaitingForFirstStep", look_again_at)
+            look_again_at = min(
+                t for t in (ready_at, hang.look_again_at, now + 60.0) if t is not None
+            )
+            return GroupDecision(
+                group, (*freed, *hang.actions), "WaitingForFirstStep", look_again_at
+            )
     group, move = begin_move(group, seen, ranks, now)
-    return GroupDecision(group, (*freed, *hang.actions, *move), "Examining" if hang.actions else "Training", hang.look_again_at)
+    return GroupDecision(
+        group,
+        (*freed, *hang.actions, *move),
+        "Examining" if hang.actions else "Training",
+        hang.look_again_at,
+    )
 
 
 def _cause_known_at(seen: GroupObservation, failed_at: float) -> float:
-    """Return until when to wait for the real cause. If an agent has not responded since the failure, its node may be lost."""
+    """Return until when to wait for the real cause.
+
+    If an agent has not responded since the failure, its node may be lost.
+    """
     unheard = any(a.heard_at is not None and a.heard_at < failed_at for a in seen.agents)
-    return failed_at + (AGENT_LOST_S + heartbeat_s(len(seen.agents)) - SHORTEST_S if unheard else REAL_CAUSE_S)
+    return failed_at + (
+        AGENT_LOST_S + heartbeat_s(len(seen.agents)) - SHORTEST_S if unheard else REAL_CAUSE_S
+    )
 
 
-def _handle_clean_exit(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> Transition:
+def _handle_clean_exit(
+    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+) -> Transition:
     """All ranks exited with code 0. Check the conditions in ``success``, and store the outputs."""
     problem = find_wrong_ending(group)
     if problem:
         return abandon_repeat(group, now, problem)
     spec = group.spec
-    looked = [a.status.missing_files for a in seen.agents if a.status and a.status.missing_files is not None]
+    looked = [
+        a.status.missing_files
+        for a in seen.agents
+        if a.status and a.status.missing_files is not None
+    ]
     missing = tuple(f for f in spec.success.files if all(f in names for names in looked))
     unknown = missing and len(looked) < spec.training_nodes
-    if unknown and now - max(r.ended_at or now for r in ranks) <= FILES_S and not list_lost_agents(seen, now):
+    if (
+        unknown
+        and now - max(r.ended_at or now for r in ranks) <= FILES_S
+        and not list_lost_agents(seen, now)
+    ):
         return GroupDecision(group, (), "LookingForFiles", now + REPEAT_S)
-    unfinished = judge_unseen_files(missing, now) if unknown else judge_success(ranks, spec.success.steps, missing, now)
+    unfinished = (
+        judge_unseen_files(missing, now)
+        if unknown
+        else judge_success(ranks, spec.success.steps, missing, now)
+    )
     if unfinished is not None:
         return handle_failure(group, now, unfinished)
     if not group.generation.training:
@@ -334,16 +511,27 @@ def _handle_clean_exit(group: Group, seen: GroupObservation, ranks: tuple[RankRe
 
 
 def _decide_stopping(group: Group, seen: GroupObservation, now: float) -> Transition:
-    """Wait until all ranks have ended and lost agents have been replaced. Then start the next generation."""
+    """Wait until all ranks have ended and lost agents have been replaced.
+
+    Then start the next generation.
+    """
     gone = list_lost_agents(seen, now)
     if gone and now - group.since > AGENT_RETURN_S:
         node = group.place(gone[0].index).label
-        text = f"the agent on node {node} was lost and could not be replaced within {AGENT_RETURN_S:.0f} s"
+        text = (
+            f"the agent on node {node} was lost and could not be replaced within "
+            f"{AGENT_RETURN_S:.0f} s"
+        )
         return lose_group(group, now, Reason.NODE_LOST, text)
     if gone or not are_all_ranks_stopped(seen):
         stuck = [pid for a in seen.agents if a.status for pid in a.status.stuck]
         if stuck and now - group.since > AGENT_RETURN_S:
-            return lose_group(group, now, Reason.PROCESSES_STUCK, f"processes {stuck} survived SIGKILL. Restart their node")
+            return lose_group(
+                group,
+                now,
+                Reason.PROCESSES_STUCK,
+                f"processes {stuck} survived SIGKILL. Restart their node",
+            )
         return stop_ranks(group, seen, now)
     # Agents give up if storage stalls, and a shutdown soon ends the group.
     if is_copying_files(seen) or would_strand_files(group, seen):

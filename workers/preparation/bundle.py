@@ -1,4 +1,7 @@
-"""Reads the zip with a job's code. The server has checked its entries, and zipfile never writes outside of the target."""
+"""Reads the zip with a job's code.
+
+The server has checked its entries, and zipfile never writes outside of the target.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ EVERYTHING = (".",)
 
 
 def open_bundle(source: Path | IO[bytes]) -> zipfile.ZipFile:
-    """Open a bundle for reading. Info-ZIP writes names in UTF-8 without saying so, and zipfile would garble them."""
+    """Open a bundle for reading.
+
+    Info-ZIP writes names in UTF-8 without saying so, and zipfile would garble them.
+    """
     try:
         return zipfile.ZipFile(source, metadata_encoding="utf-8")
     except UnicodeDecodeError:
@@ -28,7 +34,9 @@ def open_bundle(source: Path | IO[bytes]) -> zipfile.ZipFile:
 
 
 @contextlib.contextmanager
-def _entries(url: str | None, paths: Collection[str]) -> Iterator[list[tuple[zipfile.ZipFile, zipfile.ZipInfo]]]:
+def _entries(
+    url: str | None, paths: Collection[str]
+) -> Iterator[list[tuple[zipfile.ZipFile, zipfile.ZipInfo]]]:
     """Yield the entries at or below ``paths``. Raises UnusableJob, OSError."""
     if url is None or not paths:
         yield []
@@ -42,8 +50,15 @@ def _entries(url: str | None, paths: Collection[str]) -> Iterator[list[tuple[zip
                 source = Path(stack.enter_context(tempfile.TemporaryDirectory()), "bundle.zip")
                 with fsspec.open(url, "rb") as remote, source.open("wb") as copy:
                     shutil.copyfileobj(remote, copy)
-            bundle, folders = stack.enter_context(open_bundle(source)), tuple(f"{path}/" for path in paths)
-            yield [(bundle, entry) for entry in bundle.infolist() if "." in paths or f"{entry.filename}/".startswith(folders)]
+            bundle, folders = (
+                stack.enter_context(open_bundle(source)),
+                tuple(f"{path}/" for path in paths),
+            )
+            yield [
+                (bundle, entry)
+                for entry in bundle.infolist()
+                if "." in paths or f"{entry.filename}/".startswith(folders)
+            ]
     except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError) as error:
         raise UnusableJob(f"cannot unpack the bundle: {error}") from error
 

@@ -1,9 +1,11 @@
-"""The node's cache: folders that are made once, shared by jobs, and deleted when unused and space is needed.
+"""The node's cache: folders that are made once, shared by jobs, and deleted when unused and space
+is needed.
 
 Beside each folder NAME are three files:
 - NAME.use has a shared lock while a process needs the folder. Deleting takes the exclusive one.
 - NAME.make has an exclusive lock while a process makes the folder.
-- NAME.complete is written last. Until the folder is known to be on disk, it names the boot, so a power failure invalidates it.
+- NAME.complete is written last. Until the folder is known to be on disk, it names the boot, so a
+  power failure invalidates it.
 """
 
 from __future__ import annotations
@@ -68,17 +70,26 @@ class NodeCache:
 
     @classmethod
     def of_this_node(cls) -> NodeCache:
-        """The default is not in the home folder, because locks and hard links need a local disk. Raises ValueError."""
+        """The default is not in the home folder, because locks and hard links need a local disk.
+
+        Raises ValueError.
+        """
         text = os.environ.get(LIMIT) or str(DEFAULT_GB)
         with contextlib.suppress(ValueError):
             if 0 <= float(text) < math.inf:
                 return cls(cache_root(), float(text) * 2**30)
         raise ValueError(f"{LIMIT} on the node must be a number of GiB, not {text!r}")
 
-    def use(self, name: str, make: Callable[[Path], None], waiting: Callable[[], None]) -> CacheEntry:
-        """Return the folder ``name``. If it is not complete, call ``make`` with the empty folder, or wait for the process that does.
+    def use(
+        self, name: str, make: Callable[[Path], None], waiting: Callable[[], None]
+    ) -> CacheEntry:
+        """Return the folder ``name``.
 
-        ``name`` has no dot. ``waiting`` is called often during a wait, and may raise to end it."""
+        If it is not complete, call ``make`` with the empty folder, or wait for the process that
+        does.
+
+        ``name`` has no dot. ``waiting`` is called often during a wait, and may raise to end it.
+        """
         make_private(self.root)
         entry = CacheEntry(self.root / name, self._lock(f"{name}.use", fcntl.LOCK_SH, waiting))
         try:
@@ -133,22 +144,37 @@ class NodeCache:
         flush.add_done_callback(self._flushes.discard)
 
     def evict_all(self) -> None:
-        """Delete all folders that no job uses. Our own flushes hold their locks too, so wait for those first."""
+        """Delete all folders that no job uses.
+
+        Our own flushes hold their locks too, so wait for those first.
+        """
         futures.wait(self._flushes.copy(), FLUSH_WAIT_S)
         self.evict(math.inf)
 
     def evict(self, needed_bytes: float = 0.0) -> None:
-        """Delete incomplete folders, then the least recently used, until ``needed_bytes`` more would fit. Those in use stay."""
+        """Delete incomplete folders, then the least recently used, until ``needed_bytes`` more
+        would fit.
+
+        Those in use stay.
+        """
         # Another user's names and links would choose what we delete.
         if not is_own_folder(self.root):
             return
         names = [file.stem for file in self.root.glob("*.use")]
         marks = {name: mark for name in names if (mark := self._mark(name)) is not None}
-        sizes = {name: size if isinstance(size := mark["bytes"], int) else _size(self.root / name) for name, mark in marks.items()}
+        sizes = {
+            name: size if isinstance(size := mark["bytes"], int) else _size(self.root / name)
+            for name, mark in marks.items()
+        }
         for name in sorted(names, key=lambda name: self._used_at(name) if name in marks else 0.0):
             disk = shutil.disk_usage(self.root)
-            fits = sum(sizes.values()) + needed_bytes <= self._limit and disk.free - needed_bytes >= FREE_SHARE * disk.total
-            if (name not in marks or not fits) and self._delete(name, even_if_complete=name in marks):
+            fits = (
+                sum(sizes.values()) + needed_bytes <= self._limit
+                and disk.free - needed_bytes >= FREE_SHARE * disk.total
+            )
+            if (name not in marks or not fits) and self._delete(
+                name, even_if_complete=name in marks
+            ):
                 sizes.pop(name, None)
 
     def _delete(self, name: str, even_if_complete: bool) -> bool:
@@ -181,7 +207,9 @@ class NodeCache:
         """Return the mark of a complete folder; None for any other."""
         with contextlib.suppress(FileNotFoundError, ValueError):
             mark: dict[str, object] = json.loads((self.root / f"{name}.complete").read_text())
-            if (mark["bytes"] is not None or mark["boot"] == _boot()) and (self.root / name).is_dir():
+            if (mark["bytes"] is not None or mark["boot"] == _boot()) and (
+                self.root / name
+            ).is_dir():
                 return mark
         return None
 
@@ -203,7 +231,10 @@ def cache_root() -> Path:
 
 
 def default_cache_root() -> Path:
-    """Avoid /var/tmp if possible. Any user can write there, and build tools such as Cargo take settings from all folders above."""
+    """Avoid /var/tmp if possible.
+
+    Any user can write there, and build tools such as Cargo take settings from all folders above.
+    """
     parent = "/var/cache" if os.geteuid() == 0 and os.access("/var/cache", os.W_OK) else "/var/tmp"
     return Path(parent, f"keepstep-{os.geteuid()}")
 

@@ -1,6 +1,8 @@
-"""One node's preparation for one job: what it does now, its log, its time limit, and the folders of the cache that it holds.
+"""One node's preparation for one job: what it does now, its log, its time limit, and the folders of
+the cache that it holds.
 
-The work runs in a thread. It calls ``check`` often, so that it ends soon after ``close`` or at the time limit.
+The work runs in a thread. It calls ``check`` often, so that it ends soon after ``close`` or at the
+time limit.
 """
 
 from __future__ import annotations
@@ -47,10 +49,19 @@ class ChangedInput(UnusableJob):
 
 
 class PreparationContext:
-    """``env``: the node's variables, with the mark of the group. ``changed`` is called, from any thread, when ``doing`` has changed."""
+    """``env``: the node's variables, with the mark of the group.
+
+    ``changed`` is called, from any thread, when ``doing`` has changed.
+    """
 
     def __init__(
-        self, spec: GroupSpec, node: str, tmp: Path, env: Mapping[str, str], secrets: Mapping[str, str], changed: Callable[[], object]
+        self,
+        spec: GroupSpec,
+        node: str,
+        tmp: Path,
+        env: Mapping[str, str],
+        secrets: Mapping[str, str],
+        changed: Callable[[], object],
     ) -> None:
         self.spec = spec
         self.tmp = tmp
@@ -82,10 +93,17 @@ class PreparationContext:
     @property
     def job_variables(self) -> dict[str, str]:
         """The job's expanded ``env``, and its secrets."""
-        return {**VariableExpansion(self.spec.env, {**self.env, **self.secrets}).values, **self.secrets}
+        return {
+            **VariableExpansion(self.spec.env, {**self.env, **self.secrets}).values,
+            **self.secrets,
+        }
 
     def find_parent_url(self) -> str | None:
-        """Return the folder of the job that this one retries, unless it is gone, closed to us, or planted. Raises OSError."""
+        """Return the folder of the job that this one retries, unless it is gone, closed to us, or
+        planted.
+
+        Raises OSError.
+        """
         url = self.spec.parent_url
         if url is None or (folder := local_path(url)) is None:
             return url
@@ -134,7 +152,9 @@ class PreparationContext:
             if log != self._stored and not self._closed:  # a closed job's folder may be gone
                 with contextlib.suppress(Exception):  # a log must not stop a job
                     text = self._mask.data(log[: self._mask.safe(log)])
-                    open_folder(self.spec.storage_url).child(PREPARATION_LOGS).write(self._log_name, [title, text])
+                    open_folder(self.spec.storage_url).child(PREPARATION_LOGS).write(
+                        self._log_name, [title, text]
+                    )
                     self._stored = log
 
     def check(self) -> None:
@@ -144,11 +164,15 @@ class PreparationContext:
         if time.monotonic() > self._deadline:
             limit = f"timeouts.prepare_s = {self.spec.timeouts.prepare_s:g} s"
             raise UnusableJob(
-                f"it was still {self.doing or 'preparing'} after {limit}; see `keepstep logs --preparation`, or raise the limit"
+                f"it was still {self.doing or 'preparing'} after {limit}; "
+                "see `keepstep logs --preparation`, or raise the limit"
             )
 
     def entry(self, name: str, what: str, make: Callable[[Path], None]) -> CacheEntry:
-        """Return a folder of the cache, see ``NodeCache.use``. ``what``: its name for users. The caller closes it, or calls ``keep``."""
+        """Return a folder of the cache, see ``NodeCache.use``.
+
+        ``what``: its name for users. The caller closes it, or calls ``keep``.
+        """
 
         def waiting() -> None:
             self.check()
@@ -165,19 +189,40 @@ class PreparationContext:
         return entry.path
 
     def disk_full(self) -> CannotPrepare:
-        """Delete all that no job uses, so that the next try may fit. Return the error for this one."""
+        """Delete all that no job uses, so that the next try may fit.
+
+        Return the error for this one.
+        """
         self.cache.evict_all()
-        return CannotPrepare(f"the disk of {self.cache.root} is full; free some space, or set {ROOT} on the node to a larger disk")
+        return CannotPrepare(
+            f"the disk of {self.cache.root} is full; "
+            f"free some space, or set {ROOT} on the node to a larger disk"
+        )
 
     def run(
-        self, command: Sequence[str], cwd: Path, env: Mapping[str, str], *, quiet: bool = False, prefix: Sequence[str] = ()
+        self,
+        command: Sequence[str],
+        cwd: Path,
+        env: Mapping[str, str],
+        *,
+        quiet: bool = False,
+        prefix: Sequence[str] = (),
     ) -> tuple[int, str]:
-        """Run a program, and return its exit code and the end of its output. ``quiet``: don't log. Raises like ``check``, OSError."""
+        """Run a program, and return its exit code and the end of its output.
+
+        ``quiet``: don't log. Raises like ``check``, OSError.
+        """
         if not quiet:
             self.log(f"$ {shlex.join([os.path.basename(command[0]), *command[1:]])}")
         command = [*prefix, *command]
         process = subprocess.Popen(
-            command, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
+            command,
+            cwd=cwd,
+            env=env,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
         )
         output = b""
         with process:
@@ -192,7 +237,10 @@ class PreparationContext:
         return process.returncode, output.decode(errors="replace")
 
     def _read(self, process: subprocess.Popen[bytes], pipe: int) -> bytes | None:
-        """Return some output, or None once the process has ended. Its children may hold the pipe for longer."""
+        """Return some output, or None once the process has ended.
+
+        Its children may hold the pipe for longer.
+        """
         self.check()
         if select.select([pipe], [], [], CHECK_S)[0]:
             chunk = os.read(pipe, 1 << 16)

@@ -1,9 +1,12 @@
-"""Builds a job's virtual environment from its lock, once per node and content. The node's own environment is never changed.
+"""Builds a job's virtual environment from its lock, once per node and content.
+
+The node's own environment is never changed.
 
     <cache>/env-<key>/venv    the environment, with a link to the node's ``keepstep`` package
     <cache>/env-<key>/code    the files of the job's code that the lock or ``setup`` names
 
-The build sees no other file of the job, and of its variables only secrets and indexes. So the key can cover all that it depends on.
+The build sees no other file of the job, and of its variables only secrets and indexes. So the key
+can cover all that it depends on.
 """
 
 from __future__ import annotations
@@ -41,14 +44,26 @@ KEEPSTEP = Path(keepstep.__file__).parent
 PACKAGES = "packages.txt"  # beside the environment, and in the folder of a job with ``setup``
 LIFE_S = 20 * 86400.0  # systemd-tmpfiles deletes files in /var/tmp after 30 days
 SHOWN_CONFLICTS = 800  # characters
-READ_ONLY = shlex.quote("keepstep: other jobs share this environment; add packages to `runtime.packages` in the job spec")
+READ_ONLY = shlex.quote(
+    "keepstep: other jobs share this environment; "
+    "add packages to `runtime.packages` in the job spec"
+)
 
 
-def prepare_runtime(preparation: PreparationContext, runtime: RuntimeSpec, is_first: bool) -> PreparedRuntime:
-    """Return the job's runtime on this node. ``is_first``: of the nodes. Raises CannotPrepare, OSError, errors of storage."""
+def prepare_runtime(
+    preparation: PreparationContext, runtime: RuntimeSpec, is_first: bool
+) -> PreparedRuntime:
+    """Return the job's runtime on this node.
+
+    ``is_first``: of the nodes. Raises CannotPrepare, OSError, errors of storage.
+    """
     image = None if runtime.image is None else open_image(preparation, runtime)
     # A package that uv has compiled in one image may not run in another.
-    uv = UvRunner(preparation) if image is None else UvRunner(preparation, image.prefix, f"uv-{image.described.name}")
+    uv = (
+        UvRunner(preparation)
+        if image is None
+        else UvRunner(preparation, image.prefix, f"uv-{image.described.name}")
+    )
     locked, interpreter = resolve_job_lock(preparation, uv, runtime, is_first, image)
     for warning in locked.warnings:
         preparation.log(warning)
@@ -63,7 +78,9 @@ def prepare_runtime(preparation: PreparationContext, runtime: RuntimeSpec, is_fi
     if runtime.setup:
         _require_same_packages(preparation, (folder / PACKAGES).read_text())
     if runtime.inherits and is_first:
-        replaced = _describe_replaced(interpreter, folder / f"venv/lib/python{interpreter.minor}/site-packages")
+        replaced = _describe_replaced(
+            interpreter, folder / f"venv/lib/python{interpreter.minor}/site-packages"
+        )
         preparation.package_conflicts = _summarize([*replaced, *locked.warnings])
     preparation.log(f"the runtime is {folder / 'venv'}")
     python = str(folder / "venv/bin/python")
@@ -77,13 +94,20 @@ def prepare_runtime(preparation: PreparationContext, runtime: RuntimeSpec, is_fi
 
 def _describe_replaced(base: BaseInterpreter, site: Path) -> list[str]:
     """Name the frameworks of ``base`` that the job's own packages hide."""
-    modules = tuple(module for module in base.frameworks if (site / module / "__init__.py").exists() or any(site.glob(f"{module}-*-info")))
+    modules = tuple(
+        module
+        for module in base.frameworks
+        if (site / module / "__init__.py").exists() or any(site.glob(f"{module}-*-info"))
+    )
     if not modules:
         return []
     own = BaseInterpreter(base.path, base.version, (str(site),), modules)
     return [
-        f"The job's packages need {_list_versions(own, modules)}, so it does not use the installed {_list_versions(base, modules)}. "
-        "If you did not intend that, loosen the versions in `runtime`"
+        (
+            f"The job's packages need {_list_versions(own, modules)}, "
+            f"so it does not use the installed {_list_versions(base, modules)}. "
+            "If you did not intend that, loosen the versions in `runtime`"
+        )
     ]
 
 
@@ -95,48 +119,97 @@ def _summarize(conflicts: list[str]) -> str:
 
 
 def _list_versions(interpreter: BaseInterpreter, modules: tuple[str, ...]) -> str:
-    names = {name: f"{package.name} {package.version}" for name, package in interpreter.packages().items()}
+    names = {
+        name: f"{package.name} {package.version}"
+        for name, package in interpreter.packages().items()
+    }
     return ", ".join(names.get(canonicalize_name(module), module) for module in modules)
 
 
-def _key(preparation: PreparationContext, uv: UvRunner, runtime: RuntimeSpec, locked: PackageLock, interpreter: BaseInterpreter) -> str:
-    node = (interpreter, runtime.inherits and interpreter.listing(), KEEPSTEP, platform.machine(), os.confstr("CS_GNU_LIBC_VERSION"))
+def _key(
+    preparation: PreparationContext,
+    uv: UvRunner,
+    runtime: RuntimeSpec,
+    locked: PackageLock,
+    interpreter: BaseInterpreter,
+) -> str:
+    node = (
+        interpreter,
+        runtime.inherits and interpreter.listing(),
+        KEEPSTEP,
+        platform.machine(),
+        os.confstr("CS_GNU_LIBC_VERSION"),
+    )
     setup = runtime.setup and (runtime.setup, uv.secrets, sorted(uv.variables.items()))
     job = lock.list_external_packages(locked) and preparation.spec.storage_url
-    return hashlib.sha256(repr((lock.with_secrets(locked, uv.secrets).text, node, setup, job)).encode()).hexdigest()[:32]
+    return hashlib.sha256(
+        repr((lock.with_secrets(locked, uv.secrets).text, node, setup, job)).encode()
+    ).hexdigest()[:32]
 
 
 def _packages(folder: Path) -> str:
-    return "".join(sorted(f"{info.stem}\n" for info in folder.glob("venv/lib/*/site-packages/*-info")))
+    return "".join(
+        sorted(f"{info.stem}\n" for info in folder.glob("venv/lib/*/site-packages/*-info"))
+    )
 
 
 def _is_intact(folder: Path) -> bool:
-    """Permissions do not stop root from installing more, or a cleaner of /var/tmp from deleting files that were never read."""
+    """Permissions do not stop root from installing more, or a cleaner of /var/tmp from deleting
+    files that were never read.
+    """
     with contextlib.suppress(FileNotFoundError):
-        return (folder / PACKAGES).read_text() == _packages(folder) and time.time() - (folder / PACKAGES).stat().st_mtime < LIFE_S
+        return (folder / PACKAGES).read_text() == _packages(folder) and time.time() - (
+            folder / PACKAGES
+        ).stat().st_mtime < LIFE_S
     return False
 
 
 def _require_same_packages(preparation: PreparationContext, here: str) -> None:
-    """The lock does not cover what ``setup`` installs. So compare the result with that of the job's first node."""
+    """The lock does not cover what ``setup`` installs.
+
+    So compare the result with that of the job's first node.
+    """
     folder = open_folder(preparation.spec.storage_url)
     if folder.size(PACKAGES) is None:
         folder.create(PACKAGES, here.encode())
     different = sorted(set(here.split()) ^ set(read_small_file(folder, PACKAGES).decode().split()))
     if different:
         names = ", ".join(different[:6])
-        raise CannotPrepare(f"runtime.setup installed other versions than on the job's first node: {names}; pin them, and retry the job")
+        raise CannotPrepare(
+            f"runtime.setup installed other versions than on the job's first node: {names}; "
+            "pin them, and retry the job"
+        )
 
 
-def _variables(preparation: PreparationContext, venv: Path, runtime: RuntimeSpec, base: BaseInterpreter) -> dict[str, str]:
-    """Return the variables of the activated environment. If it inherits, the programs of ``base`` are on the path too."""
-    search_path = base.search_path if isinstance(base, ImagePython) else preparation.env.get("PATH", os.defpath)
-    folders = [str(venv / "bin"), *([os.path.dirname(base.path)] if runtime.inherits else []), search_path]
-    return {"VIRTUAL_ENV": str(venv), "PATH": os.pathsep.join(folders)} | ({} if runtime.inherits else {"PYTHONPATH": ""})
+def _variables(
+    preparation: PreparationContext, venv: Path, runtime: RuntimeSpec, base: BaseInterpreter
+) -> dict[str, str]:
+    """Return the variables of the activated environment.
+
+    If it inherits, the programs of ``base`` are on the path too.
+    """
+    search_path = (
+        base.search_path
+        if isinstance(base, ImagePython)
+        else preparation.env.get("PATH", os.defpath)
+    )
+    folders = [
+        str(venv / "bin"),
+        *([os.path.dirname(base.path)] if runtime.inherits else []),
+        search_path,
+    ]
+    return {"VIRTUAL_ENV": str(venv), "PATH": os.pathsep.join(folders)} | (
+        {} if runtime.inherits else {"PYTHONPATH": ""}
+    )
 
 
 def _build(
-    preparation: PreparationContext, uv: UvRunner, runtime: RuntimeSpec, locked: PackageLock, interpreter: BaseInterpreter, folder: Path
+    preparation: PreparationContext,
+    uv: UvRunner,
+    runtime: RuntimeSpec,
+    locked: PackageLock,
+    interpreter: BaseInterpreter,
+    folder: Path,
 ) -> None:
     count = len(locked.packages)
     preparation.begin(f"installing {count} package{'s' * (count != 1)}")
@@ -146,7 +219,16 @@ def _build(
     code.mkdir()
     end_search_at(folder)
     bundle.unpack_bundle(preparation.spec.bundle_url, code, locked.sources)
-    uv.run("venv", "--quiet", "--no-project", "--python", interpreter.path, venv, cwd=folder, what="runtime: cannot create the environment")
+    uv.run(
+        "venv",
+        "--quiet",
+        "--no-project",
+        "--python",
+        interpreter.path,
+        venv,
+        cwd=folder,
+        what="runtime: cannot create the environment",
+    )
     site = venv / f"lib/python{interpreter.minor}/site-packages"
     (site / "keepstep").symlink_to(KEEPSTEP)
     (site / "keepstep-hooks.pth").write_text(PATH_LINE)
@@ -163,7 +245,13 @@ def _build(
         _add_scripts(venv, interpreter)
     if runtime.setup:
         _set_up(preparation, uv, runtime, locked, interpreter, folder, env)
-    _write_pip(venv, f'case $1 in list|show|freeze|check) exec {shlex.quote(uv.program)} pip "$@";; esac; echo {READ_ONLY} >&2; exit 1')
+    _write_pip(
+        venv,
+        (
+            f'case $1 in list|show|freeze|check) exec {shlex.quote(uv.program)} pip "$@";; esac; '
+            f"echo {READ_ONLY} >&2; exit 1"
+        ),
+    )
     (folder / PACKAGES).write_text(_packages(folder))
     _freeze(folder)
 
@@ -174,16 +262,22 @@ def _check_inherited(locked: PackageLock, interpreter: BaseInterpreter) -> None:
         if name not in installed or Version(installed[name].version) != Version(version):
             found = f"{name} {installed[name].version}" if name in installed else f"no {name}"
             raise CannotPrepare(
-                f"runtime: the job inherited {name} {version} when it first started, but this node has {found}. "
-                "Install the same packages on all nodes, or retry the job without runtime.inherit"
+                f"runtime: the job inherited {name} {version} when it first started, "
+                f"but this node has {found}. Install the same packages on all nodes, "
+                "or retry the job without runtime.inherit"
             )
 
 
 def _add_scripts(venv: Path, base: BaseInterpreter) -> None:
-    """Make inherited scripts such as ``torchrun`` run in this environment, and not in the one that they come from."""
+    """Make inherited scripts such as ``torchrun`` run in this environment, and not in the one that
+    they come from.
+    """
     for script in base.scripts():
         if not os.path.lexists(venv / "bin" / script.name):
-            _write_program(venv / "bin" / script.name, f'exec {shlex.join([str(venv / "bin/python"), str(script)])} "$@"')
+            _write_program(
+                venv / "bin" / script.name,
+                f'exec {shlex.join([str(venv / "bin/python"), str(script)])} "$@"',
+            )
 
 
 def _write_pip(venv: Path, command: str) -> None:
@@ -207,7 +301,9 @@ def _set_up(
     folder: Path,
     env: dict[str, str],
 ) -> None:
-    """Run ``setup`` with a ``pip`` that keeps the locked versions, and leaves inherited packages alone."""
+    """Run ``setup`` with a ``pip`` that keeps the locked versions, and leaves inherited packages
+    alone.
+    """
     preparation.begin("running runtime.setup")
     set_writable(folder, True)  # copies keep the modes of uv's cache
     program = shlex.quote(uv.program)
@@ -215,25 +311,45 @@ def _set_up(
     _write_pip(folder / "venv", f'exec {program} pip "$@" {" ".join(uv.pip_options)}')
     _write_program(folder / "venv/bin/uv", f'exec {program} "$@"')
     versions = {package["name"]: package.get("version") for package in locked.packages}
-    (folder / "pinned.txt").write_text("".join(f"{name}=={version}\n" for name, version in versions.items() if version))
-    (folder / "inherited.txt").write_text("\n".join({"keepstep", *(base.packages() if runtime.inherits else ())} - versions.keys()))
-    limits = {"UV_CONSTRAINT": (folder / "pinned.txt").as_uri(), "UV_EXCLUDE": (folder / "inherited.txt").as_uri()}
+    (folder / "pinned.txt").write_text(
+        "".join(f"{name}=={version}\n" for name, version in versions.items() if version)
+    )
+    (folder / "inherited.txt").write_text(
+        "\n".join({"keepstep", *(base.packages() if runtime.inherits else ())} - versions.keys())
+    )
+    limits = {
+        "UV_CONSTRAINT": (folder / "pinned.txt").as_uri(),
+        "UV_EXCLUDE": (folder / "inherited.txt").as_uri(),
+    }
     try:
         uv.call(list(runtime.setup), folder / "code", "runtime.setup failed", env | limits)
     except (FileNotFoundError, PermissionError) as error:
-        raise UnusableJob(f"runtime.setup: cannot execute {runtime.setup[0]!r}: {error.strerror}") from error
+        raise UnusableJob(
+            f"runtime.setup: cannot execute {runtime.setup[0]!r}: {error.strerror}"
+        ) from error
     except UnusableJob as error:
-        hint = "; it sees only the files and folders that it names" * bool(re.search("No such file|not found|not exist", str(error)))
+        hint = "; it sees only the files and folders that it names" * bool(
+            re.search("No such file|not found|not exist", str(error))
+        )
         raise UnusableJob(f"{error}{hint}") from None
     (folder / "venv/bin/uv").unlink()
     gone = sorted(before - set(_packages(folder).split()))
     if gone:
-        raise UnusableJob(f"runtime.setup replaced or removed {', '.join(gone[:6])}; choose versions in runtime.packages instead")
+        raise UnusableJob(
+            f"runtime.setup replaced or removed {', '.join(gone[:6])}; "
+            "choose versions in runtime.packages instead"
+        )
 
 
 def _freeze(folder: Path) -> None:
-    """Make the environment read-only, except for Python's bytecode. uv does not compile editable packages."""
-    caches = [Path(place, "__pycache__") for place, _, files in os.walk(folder) if any(name.endswith(".py") for name in files)]
+    """Make the environment read-only, except for Python's bytecode. uv does not compile editable
+    packages.
+    """
+    caches = [
+        Path(place, "__pycache__")
+        for place, _, files in os.walk(folder)
+        if any(name.endswith(".py") for name in files)
+    ]
     for cache in caches:
         cache.parent.chmod(0o755)
         cache.mkdir(exist_ok=True)

@@ -1,4 +1,6 @@
-"""Prepares the containers of ``runtime.image``. The job's environment builds on the image's Python, so the image needs nothing of ours.
+"""Prepares the containers of ``runtime.image``.
+
+The job's environment builds on the image's Python, so the image needs nothing of ours.
 
 <cache>/image-<key>/python.json    what the image's Python says about itself
 <cache>/image-<key>/packages       the metadata of its packages
@@ -25,7 +27,13 @@ from keepstep.accelerators.vendors import AMD, detect_vendor
 from keepstep.launcher.container import NOT_STARTED, ContainerCommand
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import container_engines
-from workers.preparation.container_engines import APPTAINER, ENGINE, ENGINES, OPTIONS, ContainerEngine
+from workers.preparation.container_engines import (
+    APPTAINER,
+    ENGINE,
+    ENGINES,
+    OPTIONS,
+    ContainerEngine,
+)
 from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
 from workers.preparation.image_pull import ImagePuller
 from workers.preparation.input_mounts import list_input_mounts
@@ -36,7 +44,10 @@ from workers.system.private_files import make_private
 from workers.system.processes import LINKS, SHM, USERS_TMP, container_folder
 from workers.system.unix_users import user_folder
 
-_NO_PROGRAM = re.compile(r"executable file.* not found|(exec|stat)\b.*python3?\b.*no such file or directory", re.IGNORECASE)
+_NO_PROGRAM = re.compile(
+    r"executable file.* not found|(exec|stat)\b.*python3?\b.*no such file or directory",
+    re.IGNORECASE,
+)
 # Old versions of Python must get far enough to name their version.
 _DESCRIBE = f"""{FIND_PACKAGES}
 import glob, json, shutil
@@ -45,9 +56,11 @@ for number, site in enumerate(sites):
     for info in glob.glob(site + "/*-info"):
         copy = os.path.join(sys.argv[1], "packages", str(number), os.path.basename(info))
         os.makedirs(copy)
-        for file in [info] + [os.path.join(info, name) for name in ("METADATA", "PKG-INFO", "RECORD", "entry_points.txt", "requires.txt")]:
+        for file in [info] + [os.path.join(info, name) for name in \
+("METADATA", "PKG-INFO", "RECORD", "entry_points.txt", "requires.txt")]:
             if os.path.isfile(file):
-                shutil.copyfile(file, os.path.join(copy, "PKG-INFO" if file == info else os.path.basename(file)))
+                shutil.copyfile(file, \
+os.path.join(copy, "PKG-INFO" if file == info else os.path.basename(file)))
 search_path, own = os.environ.get("PATH", os.defpath), os.path.dirname(sys.executable)
 for folder in [own] + search_path.split(":"):
     for file in glob.glob(folder + "/*"):
@@ -57,15 +70,21 @@ for folder in [own] + search_path.split(":"):
             if head[0].startswith(b"#!") and (own + "/python").encode() in b" ".join(head):
                 scripts.setdefault(os.path.basename(file), file)
 with open(os.path.join(sys.argv[1], "python.json"), "w") as result:
-    json.dump([sys.executable, sys.version_info[:3], sites, frameworks, sorted(scripts.values()), search_path, dict(os.environ)], result)
+    json.dump([sys.executable, sys.version_info[:3], sites, frameworks, sorted(scripts.values()), \
+search_path, dict(os.environ)], result)
 """
 
 
 @dataclass(frozen=True)
 class ImagePython(BaseInterpreter):
-    """The node cannot see its files. ``described``: the folder of the cache that stands in for them. Its name covers the image's content.
+    """The node cannot see its files.
 
-    ``prefix``: runs the rest of the line in a new container. ``env``, ``hidden``, ``container``: see ``Runtime``."""
+    ``described``: the folder of the cache that stands in for them. Its name covers the image's
+    content.
+
+    ``prefix``: runs the rest of the line in a new container. ``env``, ``hidden``, ``container``:
+    see ``Runtime``.
+    """
 
     described: Path
     search_path: str = field(repr=False)
@@ -79,7 +98,9 @@ class ImagePython(BaseInterpreter):
         return []  # an image never changes
 
     def packages(self) -> dict[str, Distribution]:
-        copies = tuple(str(self.described / f"packages/{number}") for number in range(len(self.sites)))
+        copies = tuple(
+            str(self.described / f"packages/{number}") for number in range(len(self.sites))
+        )
         return BaseInterpreter(self.path, self.version, copies, self.frameworks).packages()
 
     def scripts(self) -> list[Path]:
@@ -87,50 +108,104 @@ class ImagePython(BaseInterpreter):
 
 
 def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePython:
-    """Get the job's image, and return its Python. Raises CannotPrepare, OSError, errors of storage."""
+    """Get the job's image, and return its Python.
+
+    Raises CannotPrepare, OSError, errors of storage.
+    """
     assert runtime.image is not None
     engine = _engine(preparation, runtime.image)
     # The engine outlives the job's mark and its folder for temporary files.
-    env = {name: value for name, value in preparation.env.items() if not name.startswith("KEEPSTEP_") and name != "TMPDIR"}
+    env = {
+        name: value
+        for name, value in preparation.env.items()
+        if not name.startswith("KEEPSTEP_") and name != "TMPDIR"
+    }
     env |= {"TMPDIR": os.environ["TMPDIR"]} if "TMPDIR" in os.environ else {}
     images = ImagePuller(preparation, engine, env)
     image, content = images.of_job(runtime.image)
-    name = f"image-{hashlib.sha256(repr((content, engine.name, engine.options, runtime.venv, _DESCRIBE)).encode()).hexdigest()[:32]}"
-    described = preparation.keep(preparation.entry(name, "its image", partial(_describe, images, runtime, image)))
-    path, version, sites, frameworks, scripts, search_path, variables = json.loads((described / "python.json").read_text())
-    python = ImagePython(path, tuple(version), tuple(sites), tuple(frameworks), described, search_path, tuple(scripts))
+    cache_key = repr((content, engine.name, engine.options, runtime.venv, _DESCRIBE))
+    name = f"image-{hashlib.sha256(cache_key.encode()).hexdigest()[:32]}"
+    described = preparation.keep(
+        preparation.entry(name, "its image", partial(_describe, images, runtime, image))
+    )
+    path, version, sites, frameworks, scripts, search_path, variables = json.loads(
+        (described / "python.json").read_text()
+    )
+    python = ImagePython(
+        path,
+        tuple(version),
+        tuple(sites),
+        tuple(frameworks),
+        described,
+        search_path,
+        tuple(scripts),
+    )
     if python.version < OLDEST:
-        raise UnusableJob(f"runtime.image: {path} in the image is Python {python.minor}, but KeepStep needs 3.10 or newer")
+        raise UnusableJob(
+            f"runtime.image: {path} in the image is Python {python.minor}, "
+            "but KeepStep needs 3.10 or newer"
+        )
     if runtime.python is not None and not python.has_version(runtime.python):
-        raise UnusableJob(f"runtime.python: the job needs {runtime.python}, but the image has {python.minor}; remove runtime.python")
+        raise UnusableJob(
+            f"runtime.python: the job needs {runtime.python}, but the image has {python.minor}; "
+            "remove runtime.python"
+        )
     mounts = _mounts(preparation)
     inputs = list_input_mounts(preparation.spec.inputs)
     odd = [path for path in (*mounts, *inputs.values(), *inputs) if set(path) & set(":,")]
     if odd:
-        raise CannotPrepare(f"runtime.image: no container can mount {odd[0]}, because that path has a colon or a comma")
+        raise CannotPrepare(
+            f"runtime.image: no container can mount {odd[0]}, "
+            "because that path has a colon or a comma"
+        )
     hidden = container_engines.hidden_variables(
-        preparation.env, variables, [*preparation.spec.env, *preparation.secrets], [*mounts, *inputs]
+        preparation.env,
+        variables,
+        [*preparation.spec.env, *preparation.secrets],
+        [*mounts, *inputs],
     )
     command = engine.command(image, path, mounts, _devices(preparation), inputs)
     container = ContainerCommand(command, env, hidden, sorted({*mounts, *inputs.values()}))
-    hidden_before_job = container_engines.hidden_variables(preparation.env, variables, (), [*mounts, *inputs])
+    hidden_before_job = container_engines.hidden_variables(
+        preparation.env, variables, (), [*mounts, *inputs]
+    )
     prefix = container.prefix(preparation.tmp / ".container.json")
-    return replace(python, prefix=prefix, env=variables, hidden=hidden_before_job, container=container)
+    return replace(
+        python, prefix=prefix, env=variables, hidden=hidden_before_job, container=container
+    )
 
 
 def _mounts(preparation: PreparationContext) -> dict[str, bool]:
     """Return all paths of the node that the job's containers see, and whether each is writable."""
     spec = preparation.spec
     of_node = index_variables(preparation.env, {})
-    tmp = preparation.tmp.parent if preparation.tmp.parent == container_folder(spec.job_id) else preparation.tmp
-    writable = [preparation.cache.root, local_path(spec.storage_url) or user_folder(USERS_TMP) / spec.job_id, tmp, user_folder(SHM)]
-    of_indexes = [word for name in ("SSL_CERT_FILE", "UV_CONFIG_FILE", "UV_FIND_LINKS") for word in of_node.get(name, "").split(",")]
+    tmp = (
+        preparation.tmp.parent
+        if preparation.tmp.parent == container_folder(spec.job_id)
+        else preparation.tmp
+    )
+    writable = [
+        preparation.cache.root,
+        local_path(spec.storage_url) or user_folder(USERS_TMP) / spec.job_id,
+        tmp,
+        user_folder(SHM),
+    ]
+    of_indexes = [
+        word
+        for name in ("SSL_CERT_FILE", "UV_CONFIG_FILE", "UV_FIND_LINKS")
+        for word in of_node.get(name, "").split(",")
+    ]
     read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *of_indexes]
     if spec.inputs:  # they are prepared later, but only a path that exists can be mounted
         make_private(user_folder(LINKS))
         read_only.append(user_folder(LINKS))
     found = dict.fromkeys(map(str, read_only), False) | dict.fromkeys(map(str, writable), True)
-    return {form: mode for path, mode in found.items() if os.path.isabs(path) and os.path.exists(path) for form in _forms(path)}
+    return {
+        form: mode
+        for path, mode in found.items()
+        if os.path.isabs(path) and os.path.exists(path)
+        for form in _forms(path)
+    }
 
 
 def _forms(path: str) -> set[str]:
@@ -141,28 +216,52 @@ def _forms(path: str) -> set[str]:
 def _engine(preparation: PreparationContext, image: str) -> ContainerEngine:
     chosen = os.environ.get(ENGINE)
     if chosen and os.path.basename(chosen) not in ENGINES:
-        raise CannotPrepare(f"{ENGINE} on the node must be {', '.join(ENGINES)} or a path to one of them, not {chosen!r}")
+        raise CannotPrepare(
+            f"{ENGINE} on the node must be {', '.join(ENGINES)} or a path to one of them, "
+            f"not {chosen!r}"
+        )
     allowed = (APPTAINER,) if image.startswith("/") else ENGINES
     wanted = [chosen] if chosen and os.path.basename(chosen) in allowed else allowed
     for name in wanted:
         program = shutil.which(name, path=preparation.env.get("PATH"))
         if program:
             user = (os.geteuid(), os.getegid(), *os.getgroups())
-            return ContainerEngine(os.path.basename(name), program, shlex.split(os.environ.get(OPTIONS, "")), user, _limits())
-    raise CannotPrepare(f"runtime.image: this node has no {' or '.join(wanted)} on its PATH; install it, or set {ENGINE} on the node")
+            return ContainerEngine(
+                os.path.basename(name),
+                program,
+                shlex.split(os.environ.get(OPTIONS, "")),
+                user,
+                _limits(),
+            )
+    raise CannotPrepare(
+        f"runtime.image: this node has no {' or '.join(wanted)} on its PATH; "
+        f"install it, or set {ENGINE} on the node"
+    )
 
 
 def _limits() -> list[str]:
-    """Return this process's limits. An engine's defaults lock too little memory for InfiniBand, or exceed what the node allows."""
-    limits = {name: resource.getrlimit(getattr(resource, f"RLIMIT_{name.upper()}")) for name in ("nofile", "memlock", "stack", "nproc")}
+    """Return this process's limits.
+
+    An engine's defaults lock too little memory for InfiniBand, or exceed what the node allows.
+    """
+    limits = {
+        name: resource.getrlimit(getattr(resource, f"RLIMIT_{name.upper()}"))
+        for name in ("nofile", "memlock", "stack", "nproc")
+    }
     pids = int(Path("/proc/sys/kernel/pid_max").read_text())  # Podman lowers its own limit to this
-    soft, hard = (pids if limit == resource.RLIM_INFINITY else min(limit, pids) for limit in limits["nproc"])
-    return [f"{name}={pair[0]}:{pair[1]}" for name, pair in (limits | {"nproc": (soft, hard)}).items()]
+    soft, hard = (
+        pids if limit == resource.RLIM_INFINITY else min(limit, pids) for limit in limits["nproc"]
+    )
+    return [
+        f"{name}={pair[0]}:{pair[1]}" for name, pair in (limits | {"nproc": (soft, hard)}).items()
+    ]
 
 
 def _devices(preparation: PreparationContext) -> list[str]:
     gpus = container_engines.AMD if detect_vendor() is AMD else container_engines.NVIDIA
-    return [gpus] * bool(preparation.spec.resources.gpus_per_node) + [container_engines.INFINIBAND] * os.path.isdir("/dev/infiniband")
+    return [gpus] * bool(preparation.spec.resources.gpus_per_node) + [
+        container_engines.INFINIBAND
+    ] * os.path.isdir("/dev/infiniband")
 
 
 def _describe(images: ImagePuller, runtime: RuntimeSpec, image: str, folder: Path) -> None:
@@ -171,9 +270,17 @@ def _describe(images: ImagePuller, runtime: RuntimeSpec, image: str, folder: Pat
     candidates = ("python3", "python") if runtime.venv is None else (f"{runtime.venv}/bin/python",)
     for python in candidates:
         command = images.engine.command(image, python, {str(folder): True}, (), {})
-        code, output = preparation.run([*command, "-c", _DESCRIBE, str(folder)], preparation.tmp, images.env, quiet=True)
+        code, output = preparation.run(
+            [*command, "-c", _DESCRIBE, str(folder)], preparation.tmp, images.env, quiet=True
+        )
         if code == 0:
             return
         if not _NO_PROGRAM.search(output):
-            raise CannotPrepare(f"runtime.image: {NOT_STARTED}: {' '.join(output.split())[-1000:] or f'exit code {code}'}")
-    raise UnusableJob(f"runtime.image: the image has no {candidates[0]}; add Python 3.10 or newer, or name its folder in runtime.venv")
+            raise CannotPrepare(
+                f"runtime.image: {NOT_STARTED}: "
+                f"{' '.join(output.split())[-1000:] or f'exit code {code}'}"
+            )
+    raise UnusableJob(
+        f"runtime.image: the image has no {candidates[0]}; "
+        "add Python 3.10 or newer, or name its folder in runtime.venv"
+    )

@@ -1,4 +1,7 @@
-"""Gets a job's image onto the node. The first ``image.json`` in the job's folder decides which one, for all nodes and attempts."""
+"""Gets a job's image onto the node.
+
+The first ``image.json`` in the job's folder decides which one, for all nodes and attempts.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from workers.preparation.container_engines import APPTAINER, ContainerEngine, is_image_missing, select_digests, with_registry
+from workers.preparation.container_engines import (
+    APPTAINER,
+    ContainerEngine,
+    is_image_missing,
+    select_digests,
+    with_registry,
+)
 from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
 from workers.storage.folders import open_folder, read_small_file
 
@@ -20,7 +29,10 @@ SIF_HEADER_BYTES = 1 << 16  # it has a random id for each build, and the size an
 
 @dataclass(frozen=True)
 class ImagePin:
-    """``name``: as in the spec. ``id``: of its content. ``digests``: references by which a registry may have that content."""
+    """``name``: as in the spec.
+
+    ``id``: of its content. ``digests``: references by which a registry may have that content.
+    """
 
     name: str
     id: str
@@ -29,7 +41,10 @@ class ImagePin:
 
 @dataclass(frozen=True)
 class ImagePuller:
-    """The images of one node. ``env``: for the engine. Methods raise CannotPrepare, OSError, errors of storage."""
+    """The images of one node.
+
+    ``env``: for the engine. Methods raise CannotPrepare, OSError, errors of storage.
+    """
 
     preparation: PreparationContext
     engine: ContainerEngine
@@ -58,7 +73,8 @@ class ImagePuller:
         if self.engine.name == APPTAINER:
             if "@" not in name:
                 raise UnusableJob(
-                    f"runtime.image: this node uses Apptainer, which cannot keep the tag {name} the same for the whole job; "
+                    f"runtime.image: this node uses Apptainer, which cannot keep the tag {name} "
+                    "the same for the whole job; "
                     "write NAME@sha256:DIGEST, or the path of a .sif file"
                 )
             # It refuses a tag beside a digest.
@@ -68,7 +84,9 @@ class ImagePuller:
         problem = self._pull(name)
         found = self._inspect(name, name if problem else with_registry(name))
         if found is None:
-            raise problem or CannotPrepare(f"runtime.image: {self.engine.name} lost {name} right after it pulled it")
+            raise problem or CannotPrepare(
+                f"runtime.image: {self.engine.name} lost {name} right after it pulled it"
+            )
         if problem:
             self.preparation.log(f"{name} was not pulled, so the job uses the node's own copy")
         return found
@@ -86,31 +104,51 @@ class ImagePuller:
                 problems.append(problem)
             elif found := self._inspect(pin.name, reference):
                 return found.id
-        raise next((problem for problem in problems if not isinstance(problem, UnusableJob)), None) or UnusableJob(
-            f"runtime.image: the job started with {pin.name} as {pin.id[:19]}, which neither this node nor a registry has. "
+        raise next(
+            (problem for problem in problems if not isinstance(problem, UnusableJob)), None
+        ) or UnusableJob(
+            f"runtime.image: the job started with {pin.name} as {pin.id[:19]}, "
+            "which neither this node nor a registry has. "
             f"Push that image, or delete {PIN} in the job's folder and retry the job"
         )
 
     def _inspect(self, name: str, reference: str) -> ImagePin | None:
-        code, output = self._run("image", "inspect", "--format", "{{.Id}} {{json .RepoDigests}}", reference, quiet=True)
+        code, output = self._run(
+            "image", "inspect", "--format", "{{.Id}} {{json .RepoDigests}}", reference, quiet=True
+        )
         if code != 0:
             if re.search(r"(?i)no such image|image not known", output):
                 return None
-            raise CannotPrepare(f"runtime.image: {self.engine.name} does not work on this node: {_last_words(code, output)}")
+            raise CannotPrepare(
+                f"runtime.image: {self.engine.name} does not work on this node: "
+                f"{_last_words(code, output)}"
+            )
         content, digests = output.splitlines()[-1].split(" ", 1)
-        return ImagePin(name, f"sha256:{content.removeprefix('sha256:')}", select_digests(name, json.loads(digests) or []))
+        return ImagePin(
+            name,
+            f"sha256:{content.removeprefix('sha256:')}",
+            select_digests(name, json.loads(digests) or []),
+        )
 
     def _pull(self, reference: str, *target: str) -> CannotPrepare | None:
         """Return the error, if any. ``target``: Apptainer's file."""
         if reference.startswith("localhost/"):  # Podman's name for images that have no registry
-            return UnusableJob(f"runtime.image: this node has no image {reference}; build it on all nodes, or push it to a registry")
+            return UnusableJob(
+                f"runtime.image: this node has no image {reference}; "
+                "build it on all nodes, or push it to a registry"
+            )
         self.preparation.begin("pulling its image")
-        code, output = self._run("pull", *target, f"{'docker://' if target else ''}{with_registry(reference)}")
+        code, output = self._run(
+            "pull", *target, f"{'docker://' if target else ''}{with_registry(reference)}"
+        )
         if code == 0:
             return None
         words = _last_words(code, output)
         if is_image_missing(words):
-            return UnusableJob(f"runtime.image: cannot pull {reference}: {words}. Check the name, and that the nodes are logged in")
+            return UnusableJob(
+                f"runtime.image: cannot pull {reference}: {words}. "
+                "Check the name, and that the nodes are logged in"
+            )
         return CannotPrepare(f"runtime.image: cannot pull {reference}: {words}")
 
     def _file(self, pin: ImagePin) -> str:
@@ -123,7 +161,9 @@ class ImagePuller:
             return pin.name
 
         def pull(folder: Path) -> None:
-            problem: CannotPrepare | None = UnusableJob(f"runtime.image: no registry has {pin.name}; push it to one")
+            problem: CannotPrepare | None = UnusableJob(
+                f"runtime.image: no registry has {pin.name}; push it to one"
+            )
             for reference in pin.digests:
                 problem = self._pull(reference, "--disable-cache", str(folder / "image.sif"))
                 if problem is None:
@@ -131,10 +171,15 @@ class ImagePuller:
             assert problem is not None
             raise problem
 
-        return str(self.preparation.keep(self.preparation.entry(f"sif-{pin.id[-32:]}", "its image", pull)) / "image.sif")
+        return str(
+            self.preparation.keep(self.preparation.entry(f"sif-{pin.id[-32:]}", "its image", pull))
+            / "image.sif"
+        )
 
     def _run(self, *arguments: str, quiet: bool = False) -> tuple[int, str]:
-        return self.preparation.run([self.engine.program, *arguments], self.preparation.tmp, self.env, quiet=quiet)
+        return self.preparation.run(
+            [self.engine.program, *arguments], self.preparation.tmp, self.env, quiet=quiet
+        )
 
 
 def _last_words(code: int, output: str) -> str:
@@ -146,7 +191,9 @@ def _read_pin(storage_url: str) -> ImagePin | None:
         with contextlib.suppress(FileNotFoundError):
             return ImagePin(**json.loads(read_small_file(open_folder(storage_url), PIN)))
     except (TypeError, ValueError) as error:
-        raise UnusableJob(f"cannot read {storage_url}/{PIN}: {error}; delete it to choose the image again") from error
+        raise UnusableJob(
+            f"cannot read {storage_url}/{PIN}: {error}; delete it to choose the image again"
+        ) from error
     return None
 
 
@@ -155,4 +202,7 @@ def _file_id(path: str) -> str:
         with open(path, "rb") as file:
             return f"sif:{hashlib.sha256(file.read(SIF_HEADER_BYTES)).hexdigest()}"
     except (FileNotFoundError, IsADirectoryError, PermissionError) as error:
-        raise UnusableJob(f"runtime.image: cannot read {path} on this node: {error.strerror}; name a file that all nodes see") from error
+        raise UnusableJob(
+            f"runtime.image: cannot read {path} on this node: {error.strerror}; "
+            "name a file that all nodes see"
+        ) from error

@@ -14,7 +14,9 @@ def encode_listing(listing: InputListing) -> bytes:
 
 
 def decode_listing(data: bytes) -> InputListing:
-    return {path: (size, version) for path, (size, version) in json.loads(gzip.decompress(data)).items()}
+    return {
+        path: (size, version) for path, (size, version) in json.loads(gzip.decompress(data)).items()
+    }
 
 
 def describe_difference(before: InputListing, now: InputListing) -> str | None:
@@ -30,4 +32,6 @@ def describe_difference(before: InputListing, now: InputListing) -> str | None:
         what = f"has {now[path][0]} bytes instead of {before[path][0]}"
     else:
         what = f"has the version {now[path][1]} instead of {before[path][1]}"
-    return f"{path!r} {what}" + (f", and {others} more file{'s differ' if others > 1 else ' differs'}" if others else "")
+    return f"{path!r} {what}" + (
+        f", and {others} more file{'s differ' if others > 1 else ' differs'}" if others else ""
+    )

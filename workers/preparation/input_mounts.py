@@ -1,7 +1,8 @@
 """Where a container sees the inputs that are used in place.
 
-An engine follows the links in a mount's destination inside the container. So whoever can put a link on that path could mount their files
-over the image's code. Each input gets a destination of ours, and its own path only if no other user can change that path.
+An engine follows the links in a mount's destination inside the container. So whoever can put a link
+on that path could mount their files over the image's code. Each input gets a destination of ours,
+and its own path only if no other user can change that path.
 """
 
 from __future__ import annotations
@@ -20,12 +21,18 @@ ROOT = Path("/keepstep-inputs")  # exists only in containers
 
 
 def _path_in_container(name: str, source: Path) -> Path:
-    """Return the destination of an input. It keeps its last name, from which libraries take a file's format."""
+    """Return the destination of an input.
+
+    It keeps its last name, from which libraries take a file's format.
+    """
     return ROOT / name / os.path.basename(os.path.normpath(source))
 
 
 def list_link_targets(name: str, source: Path) -> list[Path]:
-    """Return where inputs/NAME may lead on this node, best first. Only at its own path do an input's relative links reach other mounts."""
+    """Return where inputs/NAME may lead on this node, best first.
+
+    Only at its own path do an input's relative links reach other mounts.
+    """
     ours = _path_in_container(name, source)
     return [ours] if _others_can_redirect(source) else [Path(os.path.normpath(source)), ours]
 
@@ -60,7 +67,10 @@ def _others_can_redirect(path: Path) -> bool:
 
 
 def _is_shared(folder: Path) -> bool:
-    """Return whether anyone but its owner can write there. Ubuntu lets each user's private group write by default."""
+    """Return whether anyone but its owner can write there.
+
+    Ubuntu lets each user's private group write by default.
+    """
     info = folder.stat()
     if info.st_mode & 0o022 != stat.S_IWGRP:
         return bool(info.st_mode & stat.S_IWOTH)

@@ -1,4 +1,7 @@
-"""The kinds of inputs: how each lists its files, and how it copies them. Listing and copying raise UnusableJob and errors of storage."""
+"""The kinds of inputs: how each lists its files, and how it copies them.
+
+Listing and copying raise UnusableJob and errors of storage.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,16 @@ from workers.storage.folders import CHUNK, local_path, open_folder, read_small_f
 ByteCallback = Callable[[int], None]
 CopyTask = Callable[[ByteCallback], None]
 # Those of the content first.
-VERSIONS = ("md5Hash", "crc32c", "ETag", "etag", "blob_id", "mtime", "LastModified", "last_modified")
+VERSIONS = (
+    "md5Hash",
+    "crc32c",
+    "ETag",
+    "etag",
+    "blob_id",
+    "mtime",
+    "LastModified",
+    "last_modified",
+)
 S3 = ("s3://", "s3a://")
 S3_RANGES = 16  # at a time, over all files; s3fs holds each in memory, 50 MiB
 S3_OPTIONS = {
@@ -43,7 +55,10 @@ class InputSource(Protocol):
         """Return its files as they are now; none if it does not exist."""
 
     def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
-        """Yield calls that together fill the files of the listing, which exist and are empty. They may run at the same time."""
+        """Yield calls that together fill the files of the listing, which exist and are empty.
+
+        They may run at the same time.
+        """
 
 
 def open_input_source(given: InputSpec, env: Mapping[str, str]) -> InputSource:
@@ -53,7 +68,10 @@ def open_input_source(given: InputSpec, env: Mapping[str, str]) -> InputSource:
     if given.kind == "output":
         return _OutputSource(given.url, {})
     is_s3 = given.url.startswith(S3)
-    return _PathSource(given.url, {option: env[name] for option, name in S3_OPTIONS.items() if is_s3 and name in env})
+    return _PathSource(
+        given.url,
+        {option: env[name] for option, name in S3_OPTIONS.items() if is_s3 and name in env},
+    )
 
 
 class _PathSource:
@@ -85,31 +103,56 @@ class _PathSource:
         self._is_file = list(found) == [top]
         if self._is_file:
             return {top.rpartition("/")[2]: _facts(filesystem.info(top))}
-        return {path.removeprefix(f"{top}/"): _facts(info) for path, info in found.items() if path != top}
+        return {
+            path.removeprefix(f"{top}/"): _facts(info)
+            for path, info in found.items()
+            if path != top
+        }
 
     def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
         self._total = sum(size for size, _ in listing.values())
         largest_first = sorted(listing, key=lambda path: -listing[path][0])
-        return (partial(self._get, path, listing[path], into / path) for path in largest_first if listing[path][0])
+        return (
+            partial(self._get, path, listing[path], into / path)
+            for path in largest_first
+            if listing[path][0]
+        )
 
     def _get(self, path: str, facts: tuple[int, str], target: Path, advance: ByteCallback) -> None:
         filesystem, top = self._remote
-        options = {"max_concurrency": max(1, S3_RANGES * facts[0] // self._total)} if self._url.startswith(S3) else {}
-        filesystem.get_file(top if self._is_file else f"{top}/{path}", str(target), callback=_CopyProgress(advance), **options)
+        options = (
+            {"max_concurrency": max(1, S3_RANGES * facts[0] // self._total)}
+            if self._url.startswith(S3)
+            else {}
+        )
+        filesystem.get_file(
+            top if self._is_file else f"{top}/{path}",
+            str(target),
+            callback=_CopyProgress(advance),
+            **options,
+        )
         size = target.stat().st_size
         if size != facts[0]:
             raise OSError(f"{size} bytes of {path!r} arrived instead of {facts[0]}")
 
 
 class _OutputSource(_PathSource):
-    """An output of another job. The manifest beside its folder has the size and the checksum of each file."""
+    """An output of another job.
+
+    The manifest beside its folder has the size and the checksum of each file.
+    """
 
     def listing(self) -> InputListing:
         above, _, name = self._url.rpartition("/")
         try:
-            stored = {file.path: (file.bytes, file.xxh3) for file in read_manifest(open_folder(above), name)}
+            stored = {
+                file.path: (file.bytes, file.xxh3)
+                for file in read_manifest(open_folder(above), name)
+            }
         except StateError as error:
-            raise UnusableJob(f"cannot list {self._url}: {error}; restore that file, or run that job again") from error
+            raise UnusableJob(
+                f"cannot list {self._url}: {error}; restore that file, or run that job again"
+            ) from error
         if not stored:
             return {}
         found = super().listing()
@@ -135,7 +178,10 @@ class _OutputSource(_PathSource):
             raise self._damaged(path)
 
     def _damaged(self, path: str) -> UnusableJob:
-        return UnusableJob(f"{path!r} in {self._url} differs from what its job stored; restore that folder, or run that job again")
+        return UnusableJob(
+            f"{path!r} in {self._url} differs from what its job stored; "
+            "restore that folder, or run that job again"
+        )
 
 
 class _UploadSource:
@@ -161,10 +207,16 @@ class _UploadSource:
 
     def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
         manifest = self._manifest()
-        for part, spans in zip(manifest.parts, upload_manifest.split_into_parts(manifest.files, manifest.part_bytes), strict=True):
+        for part, spans in zip(
+            manifest.parts,
+            upload_manifest.split_into_parts(manifest.files, manifest.part_bytes),
+            strict=True,
+        ):
             yield partial(self._get, part, spans, into)
 
-    def _get(self, part: str, spans: list[upload_manifest.FileSpan], into: Path, advance: ByteCallback) -> None:
+    def _get(
+        self, part: str, spans: list[upload_manifest.FileSpan], into: Path, advance: ByteCallback
+    ) -> None:
         try:
             data = b"".join(self._folder.child(upload_manifest.PARTS).read(part))
         except FileNotFoundError:
@@ -180,7 +232,10 @@ class _UploadSource:
         advance(len(data))
 
     def _damaged(self, what: str) -> UnusableJob:
-        return UnusableJob(f"upload {self._id} is damaged at {what}; run `keepstep upload --delete {self._id}`, and upload it again")
+        return UnusableJob(
+            f"upload {self._id} is damaged at {what}; "
+            f"run `keepstep upload --delete {self._id}`, and upload it again"
+        )
 
 
 class _CopyProgress(fsspec.Callback):  # type: ignore[misc]
@@ -193,7 +248,9 @@ class _CopyProgress(fsspec.Callback):  # type: ignore[misc]
 
 
 def _facts(info: Mapping[str, Any]) -> tuple[int, str]:
-    return int(info["size"] or 0), str(next((info[name] for name in VERSIONS if info.get(name)), "")).strip('"')
+    return int(info["size"] or 0), str(
+        next((info[name] for name in VERSIONS if info.get(name)), "")
+    ).strip('"')
 
 
 def _time(seconds: float) -> str:

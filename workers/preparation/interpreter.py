@@ -1,4 +1,6 @@
-"""The Python on which a job's environment builds, and the packages that the environment may inherit from it."""
+"""The Python on which a job's environment builds, and the packages that the environment may inherit
+from it.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,10 @@ print(repr([list(sys.version_info[:3]), sites, frameworks]).replace("'", '"'))
 
 @dataclass(frozen=True)
 class BaseInterpreter:
-    """``sites``: its folders of packages, in the order of its path. ``frameworks``: the FRAMEWORK_MODULES that it can import."""
+    """``sites``: its folders of packages, in the order of its path.
+
+    ``frameworks``: the FRAMEWORK_MODULES that it can import.
+    """
 
     path: str
     version: tuple[int, int, int]
@@ -73,13 +78,23 @@ class BaseInterpreter:
         return f"{'.'.join(map(str, self.version))}.".startswith(f"{wanted}.")
 
     def listing(self) -> list[str]:
-        """Return names that change when a package is installed or removed. This is much faster than ``packages``."""
-        return [f"{site}/{name}" for site in self.sites for name in sorted(os.listdir(site)) if name.endswith("-info")]
+        """Return names that change when a package is installed or removed.
+
+        This is much faster than ``packages``.
+        """
+        return [
+            f"{site}/{name}"
+            for site in self.sites
+            for name in sorted(os.listdir(site))
+            if name.endswith("-info")
+        ]
 
     def packages(self) -> dict[str, Distribution]:
         """Return its packages by canonical name, without those that no resolver could use.
 
-        A framework is also there under its usual name if another package provides it, as tensorflow-cpu does."""
+        A framework is also there under its usual name if another package provides it, as
+        tensorflow-cpu does.
+        """
         found: dict[str, Distribution] = {}
         for package in distributions(path=list(self.sites)):
             metadata = package.metadata
@@ -96,7 +111,11 @@ class BaseInterpreter:
 
     def scripts(self) -> list[Path]:
         """Return the programs that it runs, such as ``torchrun``."""
-        return [file for file in Path(self.path).parent.iterdir() if _is_python_script(file, file.parent)]
+        return [
+            file
+            for file in Path(self.path).parent.iterdir()
+            if _is_python_script(file, file.parent)
+        ]
 
 
 def _find_provider(module: str, packages: Iterable[Distribution]) -> Distribution | None:
@@ -112,21 +131,36 @@ def _is_python_script(file: Path, folder: Path) -> bool:
         return False
     with file.open("rb") as content:
         head = content.read(512)
-    return head.startswith(b"#!") and os.fsencode(folder / "python") in b"\n".join(head.split(b"\n")[:2])
+    return head.startswith(b"#!") and os.fsencode(folder / "python") in b"\n".join(
+        head.split(b"\n")[:2]
+    )
 
 
-def find_interpreter(preparation: PreparationContext, uv: UvRunner, version: str | None) -> BaseInterpreter:
-    """Return the one of ``runtime.venv``, else the node's own if it has ``version``, else another. Raises CannotPrepare."""
+def find_interpreter(
+    preparation: PreparationContext, uv: UvRunner, version: str | None
+) -> BaseInterpreter:
+    """Return the one of ``runtime.venv``, else the node's own if it has ``version``, else another.
+
+    Raises CannotPrepare.
+    """
     runtime = preparation.spec.runtime
     assert runtime is not None
     if runtime.venv is not None and not os.access(f"{runtime.venv}/bin/python", os.X_OK):
-        raise UnusableJob(f"runtime.venv: {runtime.venv}/bin/python does not exist on this node; name an environment that all nodes see")
-    found = _describe(preparation, sys.executable if runtime.venv is None else f"{runtime.venv}/bin/python")
+        raise UnusableJob(
+            f"runtime.venv: {runtime.venv}/bin/python does not exist on this node; "
+            "name an environment that all nodes see"
+        )
+    found = _describe(
+        preparation, sys.executable if runtime.venv is None else f"{runtime.venv}/bin/python"
+    )
     if version is None or found.has_version(version):
         return found
     if runtime.inherits:
         whose = "the node has" if runtime.venv is None else "runtime.venv has"
-        raise UnusableJob(f"runtime.python: the job needs {version}, but {whose} {found.minor}, so it cannot inherit those packages")
+        raise UnusableJob(
+            f"runtime.python: the job needs {version}, but {whose} {found.minor}, "
+            "so it cannot inherit those packages"
+        )
     return _describe(preparation, _find_other_python(preparation, uv, version))
 
 
@@ -134,7 +168,10 @@ def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: s
     """Find a Python on the node, or let uv download one."""
     env = {**preparation.env, **uv.variables}
     code, output = preparation.run(
-        [uv.program, "python", "find", "--no-cache", "--no-config", "--system", version], preparation.tmp, env, quiet=True
+        [uv.program, "python", "find", "--no-cache", "--no-config", "--system", version],
+        preparation.tmp,
+        env,
+        quiet=True,
     )
     if code == 0:
         return output.splitlines()[-1]
@@ -142,27 +179,40 @@ def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: s
     def download(folder: Path) -> None:
         preparation.begin(f"downloading Python {version}")
         end_search_at(folder)
-        what = f"runtime.python: this node has no Python {version} on its PATH, and cannot download it"
-        uv.run("python", "install", "--no-bin", "--install-dir", folder, version, cwd=folder, what=what)
+        what = (
+            f"runtime.python: this node has no Python {version} on its PATH, and cannot download it"
+        )
+        uv.run(
+            "python", "install", "--no-bin", "--install-dir", folder, version, cwd=folder, what=what
+        )
 
-    folder = preparation.keep(preparation.entry(f"python-{version.replace('.', '-')}", f"Python {version}", download))
+    folder = preparation.keep(
+        preparation.entry(f"python-{version.replace('.', '-')}", f"Python {version}", download)
+    )
     return str(min(folder.glob("*/bin/python3")).resolve())
 
 
 def _describe(preparation: PreparationContext, path: str) -> BaseInterpreter:
-    code, output = preparation.run([path, "-E", "-c", _DESCRIBE], preparation.tmp, preparation.env, quiet=True)
+    code, output = preparation.run(
+        [path, "-E", "-c", _DESCRIBE], preparation.tmp, preparation.env, quiet=True
+    )
     if code != 0:
         raise CannotPrepare(f"runtime: {path} does not start: {output.strip()[-500:]}")
     version, sites, frameworks = json.loads(output.splitlines()[-1])
     if tuple(version) < OLDEST:
-        raise UnusableJob(f"runtime: {path} is Python {version[0]}.{version[1]}, but KeepStep needs 3.10 or newer")
+        raise UnusableJob(
+            f"runtime: {path} is Python {version[0]}.{version[1]}, but KeepStep needs 3.10 or newer"
+        )
     return BaseInterpreter(path, tuple(version), tuple(sites), tuple(frameworks))
 
 
 def write_stand_ins(base: BaseInterpreter, packages: dict[str, Distribution], folder: Path) -> None:
-    """Write a wheel with only the metadata of each package. uv cannot see installed packages, but it can choose these.
+    """Write a wheel with only the metadata of each package. uv cannot see installed packages, but
+    it can choose these.
 
-    It may also install one to build a source package. So each leads to the real packages and programs of ``base``."""
+    It may also install one to build a source package. So each leads to the real packages and
+    programs of ``base``.
+    """
     programs = os.pathsep + os.path.dirname(base.path)
     path_file = f"{base.path_file}import os; os.environ['PATH'] += {programs!r}\n"
     folder.mkdir()
@@ -178,9 +228,14 @@ def write_stand_ins(base: BaseInterpreter, packages: dict[str, Distribution], fo
         lines += [f"Requires-Dist: {text}" for text in requirements]
         with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
             wheel.writestr(f"{stem}.dist-info/METADATA", "\n".join(lines) + "\n")
-            wheel.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+            wheel.writestr(
+                f"{stem}.dist-info/WHEEL",
+                "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+            )
             wheel.writestr(f"{stem}.dist-info/RECORD", "")
-            wheel.writestr(f"{stem}.dist-info/entry_points.txt", package.read_text("entry_points.txt") or "")
+            wheel.writestr(
+                f"{stem}.dist-info/entry_points.txt", package.read_text("entry_points.txt") or ""
+            )
             wheel.writestr(f"{stem}.pth", path_file)
 
 

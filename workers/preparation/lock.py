@@ -24,10 +24,15 @@ LockedPackage = dict[str, Any]
 
 @dataclass(frozen=True)
 class PackageLock:
-    """``python``: such as "3.12". ``inherited``: versions of the packages that the interpreter must already have, by name.
+    """``python``: such as "3.12".
 
-    ``sources``: the paths of the job's code that the environment is made from. ``sources_sha256``: of their content.
-    ``indexes``: URLs whose logins the installation needs. In all URLs, ``${NAME}`` stands for a secret."""
+    ``inherited``: versions of the packages that the interpreter must already have, by name.
+
+    ``sources``: the paths of the job's code that the environment is made from. ``sources_sha256``:
+    of their content.
+    ``indexes``: URLs whose logins the installation needs. In all URLs, ``${NAME}`` stands for a
+    secret.
+    """
 
     python: str
     packages: list[LockedPackage]
@@ -49,16 +54,29 @@ class PackageLock:
     @property
     def versions(self) -> dict[str, str]:
         """Of its own and the inherited packages. A folder has an empty one."""
-        return self.inherited | {package["name"]: package.get("version", "") for package in self.packages}
+        return self.inherited | {
+            package["name"]: package.get("version", "") for package in self.packages
+        }
 
     @property
     def text(self) -> str:
         ours = {name: value for name, value in vars(self).items() if name != "packages"}
-        return tomli_w.dumps({"lock-version": "1.0", "created-by": "keepstep", "packages": self.packages, "tool": {"keepstep": ours}})
+        return tomli_w.dumps(
+            {
+                "lock-version": "1.0",
+                "created-by": "keepstep",
+                "packages": self.packages,
+                "tool": {"keepstep": ours},
+            }
+        )
 
 
 def parse_uv_lock(text: str, python: str, available: Mapping[str, str], code: str) -> PackageLock:
-    """Convert uv's result. ``available``: versions of the packages that can be inherited. ``code``: the folder in which uv ran."""
+    """Convert uv's result.
+
+    ``available``: versions of the packages that can be inherited. ``code``: the folder in which uv
+    ran.
+    """
     packages = []
     inherited = {}
     for package in tomllib.loads(text).get("packages", []):
@@ -78,13 +96,26 @@ def parse_uv_lock(text: str, python: str, available: Mapping[str, str], code: st
 
 def _files(package: LockedPackage) -> Iterator[dict[str, Any]]:
     yield from package.get("wheels", ())
-    yield from (package[kind] for kind in ("sdist", "archive", "directory", "vcs") if kind in package)
+    yield from (
+        package[kind] for kind in ("sdist", "archive", "directory", "vcs") if kind in package
+    )
 
 
 def keep_allowed_files(found: PackageLock, hashes: Mapping[str, set[str]]) -> str | None:
-    """Remove the files that lack one of their package's ``hashes``. Return the name of a package that has no file left, if any."""
-    for package in (package for package in found.packages if package["name"] in hashes and not package.keys() & {"directory", "vcs"}):
-        allowed = [file for file in _files(package) if file.get("hashes", {}).get("sha256") in hashes[package["name"]]]
+    """Remove the files that lack one of their package's ``hashes``.
+
+    Return the name of a package that has no file left, if any.
+    """
+    for package in (
+        package
+        for package in found.packages
+        if package["name"] in hashes and not package.keys() & {"directory", "vcs"}
+    ):
+        allowed = [
+            file
+            for file in _files(package)
+            if file.get("hashes", {}).get("sha256") in hashes[package["name"]]
+        ]
         if not allowed:
             return str(package["name"])
         if "wheels" in package:
@@ -108,7 +139,9 @@ def without_secrets(found: PackageLock, secrets: Mapping[str, str]) -> PackageLo
 
 def with_secrets(found: PackageLock, secrets: Mapping[str, str]) -> PackageLock:
     """Undo ``without_secrets``. Never store the result."""
-    return _with_urls(found, lambda url: re.sub(r"\$\{(\w+)\}", lambda name: secrets.get(name[1], name[0]), url))
+    return _with_urls(
+        found, lambda url: re.sub(r"\$\{(\w+)\}", lambda name: secrets.get(name[1], name[0]), url)
+    )
 
 
 def _with_urls(found: PackageLock, change: Callable[[str], str]) -> PackageLock:
@@ -121,12 +154,21 @@ def _with_urls(found: PackageLock, change: Callable[[str], str]) -> PackageLock:
 
 
 def list_external_packages(found: PackageLock) -> list[str]:
-    """Return the packages that are built from a folder outside of the job's code. No hash tells whether it has changed."""
-    return [package["name"] for package in found.packages if package.get("directory", {}).get("path", "").startswith(("/", ".."))]
+    """Return the packages that are built from a folder outside of the job's code.
+
+    No hash tells whether it has changed.
+    """
+    return [
+        package["name"]
+        for package in found.packages
+        if package.get("directory", {}).get("path", "").startswith(("/", ".."))
+    ]
 
 
 def list_source_paths(packages: Sequence[LockedPackage], setup: Sequence[str]) -> list[str]:
-    """Return the paths in the job's code that the packages name, and all words of ``setup`` that may be such paths."""
+    """Return the paths in the job's code that the packages name, and all words of ``setup`` that
+    may be such paths.
+    """
     words = [file["path"] for package in packages for file in _files(package) if "path" in file]
     for argument in setup:
         try:
@@ -138,8 +180,13 @@ def list_source_paths(packages: Sequence[LockedPackage], setup: Sequence[str]) -
 
 
 def format_preferences(versions: Mapping[str, str], earlier: PackageLock | None) -> str:
-    """Return a lock for uv to find as its output. It keeps these versions where it can, first those of ``earlier``."""
+    """Return a lock for uv to find as its output.
+
+    It keeps these versions where it can, first those of ``earlier``.
+    """
     versions = {**versions, **(earlier.inherited if earlier else {})}
     packages = {name: {"name": name, "version": version} for name, version in versions.items()}
     packages |= {package["name"]: package for package in (earlier.packages if earlier else ())}
-    return tomli_w.dumps({"lock-version": "1.0", "created-by": "keepstep", "packages": list(packages.values())})
+    return tomli_w.dumps(
+        {"lock-version": "1.0", "created-by": "keepstep", "packages": list(packages.values())}
+    )

@@ -9,9 +9,11 @@ from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
 
 
 def prepare_node(preparation: PreparationContext, is_first: bool) -> PreparedRuntime:
-    """Do all long work, and return the runtime of the ranks. ``is_first``: of the nodes. Raises CannotPrepare, OSError, errors of storage.
+    """Do all long work, and return the runtime of the ranks.
 
-    Calling it again after a failure repeats only what is missing."""
+    ``is_first``: of the nodes. Raises CannotPrepare, OSError, errors of storage. Calling it again
+    after a failure repeats only what is missing.
+    """
     with preparation.working():
         try:
             runtime = _runtime(preparation, is_first)

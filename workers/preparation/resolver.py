@@ -1,4 +1,7 @@
-"""Chooses the versions of a job's packages, once per job. The first lock in the job's folder counts for all nodes and attempts."""
+"""Chooses the versions of a job's packages, once per job.
+
+The first lock in the job's folder counts for all nodes and attempts.
+"""
 
 from __future__ import annotations
 
@@ -39,19 +42,31 @@ OF_KEEPSTEP = ("numpy>=1.23", "xxhash>=3")  # what a rank imports; it gets the n
 
 
 def resolve_job_lock(
-    preparation: PreparationContext, uv: UvRunner, runtime: RuntimeSpec, is_first: bool, of_image: BaseInterpreter | None
+    preparation: PreparationContext,
+    uv: UvRunner,
+    runtime: RuntimeSpec,
+    is_first: bool,
+    of_image: BaseInterpreter | None,
 ) -> tuple[PackageLock, BaseInterpreter]:
-    """Return the job's lock and this node's interpreter for it. ``is_first``: of the nodes. Raises CannotPrepare, errors of storage."""
+    """Return the job's lock and this node's interpreter for it.
+
+    ``is_first``: of the nodes. Raises CannotPrepare, errors of storage.
+    """
     url = preparation.spec.storage_url
     interpreter = of_image
     found = _read_lock(url) or (None if is_first else _wait_for_lock(preparation))
     if found is None:
         interpreter = of_image or find_interpreter(preparation, uv, runtime.python)
-        open_folder(url).create(lock.NAME, _reuse_or_resolve(preparation, uv, runtime, interpreter).text.encode())
+        open_folder(url).create(
+            lock.NAME, _reuse_or_resolve(preparation, uv, runtime, interpreter).text.encode()
+        )
         found = _read_lock(url)
         assert found is not None
     if of_image is not None and of_image.minor != found.python:
-        raise UnusableJob(f"runtime.image: it has Python {of_image.minor}, but the job's packages are for {found.python}; retry the job")
+        raise UnusableJob(
+            f"runtime.image: it has Python {of_image.minor}, "
+            f"but the job's packages are for {found.python}; retry the job"
+        )
     if interpreter is None or interpreter.minor != found.python:
         interpreter = find_interpreter(preparation, uv, runtime.python or found.python)
     return found, interpreter
@@ -59,35 +74,64 @@ def resolve_job_lock(
 
 def _read_lock(storage_url: str) -> PackageLock | None:
     try:
-        return PackageLock.parse(read_small_file(open_folder(storage_url), lock.NAME, LARGEST_LOCK).decode())
+        return PackageLock.parse(
+            read_small_file(open_folder(storage_url), lock.NAME, LARGEST_LOCK).decode()
+        )
     except FileNotFoundError:
         return None
     except ValueError as error:
-        raise UnusableJob(f"cannot read {storage_url}/{lock.NAME}: {error}; delete it to choose the versions again") from error
+        raise UnusableJob(
+            f"cannot read {storage_url}/{lock.NAME}: {error}; "
+            "delete it to choose the versions again"
+        ) from error
 
 
 def _wait_for_lock(preparation: PreparationContext) -> PackageLock | None:
     began = time.monotonic()
-    while (found := _read_lock(preparation.spec.storage_url)) is None and (waited := time.monotonic() - began) < FIRST_NODE_S:
+    while (found := _read_lock(preparation.spec.storage_url)) is None and (
+        waited := time.monotonic() - began
+    ) < FIRST_NODE_S:
         preparation.check()
         time.sleep(min(POLL_S + waited / 20, LONGEST_POLL_S))
     return found
 
 
-def _reuse_or_resolve(preparation: PreparationContext, uv: UvRunner, runtime: RuntimeSpec, interpreter: BaseInterpreter) -> PackageLock:
+def _reuse_or_resolve(
+    preparation: PreparationContext,
+    uv: UvRunner,
+    runtime: RuntimeSpec,
+    interpreter: BaseInterpreter,
+) -> PackageLock:
     spec = preparation.spec
     parent_url = preparation.find_parent_url()
     earlier = None if parent_url is None else _read_lock(parent_url)
     if spec.parent_url is not None and earlier is None:
-        preparation.log("the job that this one retries has no lock, so the versions are chosen again")
-    asked = (runtime, spec.framework, spec.bundle_url if runtime.reads_code else None, uv.secrets, sorted(uv.variables.items()), earlier)
-    given = (interpreter, interpreter.listing() if runtime.inherits else None, time.time() // REUSE_S)
+        preparation.log(
+            "the job that this one retries has no lock, so the versions are chosen again"
+        )
+    asked = (
+        runtime,
+        spec.framework,
+        spec.bundle_url if runtime.reads_code else None,
+        uv.secrets,
+        sorted(uv.variables.items()),
+        earlier,
+    )
+    given = (
+        interpreter,
+        interpreter.listing() if runtime.inherits else None,
+        time.time() // REUSE_S,
+    )
 
     def make(folder: Path) -> None:
         preparation.begin("choosing the versions of its packages")
         # Not below /tmp: see cache.default_root.
         with tempfile.TemporaryDirectory(dir=folder) as scratch:
-            (folder / lock.NAME).write_text(_resolve(preparation, uv, runtime, interpreter, earlier, Path(scratch).resolve()).text)
+            (folder / lock.NAME).write_text(
+                _resolve(
+                    preparation, uv, runtime, interpreter, earlier, Path(scratch).resolve()
+                ).text
+            )
 
     name = f"lock-{hashlib.sha256(repr((asked, given)).encode()).hexdigest()[:32]}"
     with contextlib.closing(preparation.entry(name, "the versions of its packages", make)) as entry:
@@ -109,7 +153,9 @@ def _resolve(
     bundle.unpack_bundle(spec.bundle_url if runtime.reads_code else None, code)
     wanted = collect_requirements(runtime, uv, interpreter, code)
     installed = interpreter.packages() if runtime.inherits else {}
-    frameworks: list[str] = [canonicalize_name(module) for module in interpreter.frameworks if runtime.inherits]
+    frameworks: list[str] = [
+        canonicalize_name(module) for module in interpreter.frameworks if runtime.inherits
+    ]
     wanted.lines += _missing_frameworks(spec.framework, wanted.names, frameworks)
     without_metadata = set(frameworks) - installed.keys() - wanted.names
     (scratch / EXCLUDED).write_text("\n".join(["keepstep", "keepstep-server", *without_metadata]))
@@ -127,11 +173,17 @@ def _resolve(
         try:
             found = resolve(kept)
         except UnusableJob:
-            warnings.append(f"The job's packages may fail without {', '.join(more)}, which KeepStep cannot install. If so, don't inherit")
+            warnings.append(
+                f"The job's packages may fail without {', '.join(more)}, "
+                "which KeepStep cannot install. If so, don't inherit"
+            )
     warnings += conflicts.describe_broken(found, installed)
     name = lock.keep_allowed_files(found, wanted.hashes)
     if name:
-        raise UnusableJob(f"runtime: the index has no file of {name} with a hash that your requirements allow; check where it comes from")
+        raise UnusableJob(
+            f"runtime: the index has no file of {name} with a hash that your requirements allow; "
+            "check where it comes from"
+        )
     sources = sorted(
         {
             str(path.relative_to(code))
@@ -139,8 +191,12 @@ def _resolve(
             for path in _find_named_paths(code, word)
         }
     )
-    found = replace(found, sources=sources, sources_sha256=bundle.hash_bundle_paths(spec.bundle_url, sources))
-    return lock.without_secrets(replace(found, indexes=wanted.indexes, warnings=warnings), uv.secrets)
+    found = replace(
+        found, sources=sources, sources_sha256=bundle.hash_bundle_paths(spec.bundle_url, sources)
+    )
+    return lock.without_secrets(
+        replace(found, indexes=wanted.indexes, warnings=warnings), uv.secrets
+    )
 
 
 def _missing_frameworks(framework: str, asked: set[str], importable: list[str]) -> list[str]:
@@ -157,9 +213,11 @@ def _missing_frameworks(framework: str, asked: set[str], importable: list[str]) 
 def _keep_installed(
     names: list[str], resolve: Callable[[list[str]], PackageLock], log: Callable[[str], None]
 ) -> tuple[PackageLock, list[str]]:
-    """Return a lock that replaces only those of ``names`` that the job's requirements rule out, and the names that it keeps.
+    """Return a lock that replaces only those of ``names`` that the job's requirements rule out, and
+    the names that it keeps.
 
-    ``resolve`` gets the ones to keep."""
+    ``resolve`` gets the ones to keep.
+    """
     if names:
         with contextlib.suppress(UnusableJob):
             return resolve(names), names
@@ -174,7 +232,9 @@ def _keep_installed(
     return found, kept
 
 
-def _find_held_back(found: PackageLock, wanted: JobRequirements, resolve: Callable[[list[str]], PackageLock]) -> list[str]:
+def _find_held_back(
+    found: PackageLock, wanted: JobRequirements, resolve: Callable[[list[str]], PackageLock]
+) -> list[str]:
     asked = wanted.names & {package["name"] for package in found.packages}
     if asked:
         with contextlib.suppress(UnusableJob):
@@ -183,9 +243,15 @@ def _find_held_back(found: PackageLock, wanted: JobRequirements, resolve: Callab
 
 
 def _fit_leftovers(
-    uv: UvRunner, found: PackageLock, interpreter: BaseInterpreter, installed: dict[str, Distribution], code: Path
+    uv: UvRunner,
+    found: PackageLock,
+    interpreter: BaseInterpreter,
+    installed: dict[str, Distribution],
+    code: Path,
 ) -> list[str]:
-    """Return more requirements, so that the job's version of a package does not break on the dependencies of the inherited one."""
+    """Return more requirements, so that the job's version of a package does not break on the
+    dependencies of the inherited one.
+    """
     replacements = []
     leftovers = {}
     for package in found.packages:
@@ -211,19 +277,50 @@ def _compile(
     code: Path,
     kept: list[str],
 ) -> PackageLock:
-    """``available``: the versions of the installed packages. Those in ``kept`` must stay, and the others are preferred."""
+    """``available``: the versions of the installed packages.
+
+    Those in ``kept`` must stay, and the others are preferred.
+    """
     tested = {name.replace("_", "-"): f"{version}.0" for name, version in TESTED.items()}
     stand_ins = code.parent / STAND_INS
     excluded = code.parent / EXCLUDED
     (code / ".keepstep.kept").write_text("".join(f"{name}=={available[name]}\n" for name in kept))
     # The job's own would count only if its code happens to be unpacked.
     (code / "uv.toml").write_text("")
-    (code / ".keepstep.in").write_text("\n".join([*wanted.lines, *OF_KEEPSTEP, "-c .keepstep.kept"]))
-    (code / lock.NAME).write_text(lock.format_preferences(tested | available, earlier and lock.with_secrets(earlier, uv.secrets)))
-    env = wanted.env | {"UV_FIND_LINKS": ",".join(filter(None, (stand_ins.as_uri(), uv.variables.get("UV_FIND_LINKS"))))}
-    options = ("--quiet", "--python", interpreter.path, "--excludes", excluded, "--output-file", lock.NAME)
-    uv.run("pip", "compile", ".keepstep.in", *options, cwd=code, what="runtime: cannot choose the packages", env=env)
-    return lock.parse_uv_lock((code / lock.NAME).read_text(), interpreter.minor, available, str(code))
+    (code / ".keepstep.in").write_text(
+        "\n".join([*wanted.lines, *OF_KEEPSTEP, "-c .keepstep.kept"])
+    )
+    (code / lock.NAME).write_text(
+        lock.format_preferences(
+            tested | available, earlier and lock.with_secrets(earlier, uv.secrets)
+        )
+    )
+    env = wanted.env | {
+        "UV_FIND_LINKS": ",".join(
+            filter(None, (stand_ins.as_uri(), uv.variables.get("UV_FIND_LINKS")))
+        )
+    }
+    options = (
+        "--quiet",
+        "--python",
+        interpreter.path,
+        "--excludes",
+        excluded,
+        "--output-file",
+        lock.NAME,
+    )
+    uv.run(
+        "pip",
+        "compile",
+        ".keepstep.in",
+        *options,
+        cwd=code,
+        what="runtime: cannot choose the packages",
+        env=env,
+    )
+    return lock.parse_uv_lock(
+        (code / lock.NAME).read_text(), interpreter.minor, available, str(code)
+    )
 
 
 def _find_named_paths(code: Path, word: str) -> list[Path]:

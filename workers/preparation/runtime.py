@@ -12,13 +12,18 @@ from keepstep.launcher.container import ContainerCommand
 
 @dataclass(frozen=True)
 class PreparedRuntime:
-    """``python``: an absolute path; it must be able to import ``keepstep``. ``env``: added to the node's variables, below the job's own.
+    """``python``: an absolute path; it must be able to import ``keepstep``.
 
-    ``prefix``: a command that runs the rest of the line. It must pass on open files, and show the node's paths and process ids.
-    Variables belong in ``env``, because a warm start loses those that a prefix sets.
+    ``env``: added to the node's variables, below the job's own.
 
-    ``image_env``: the variables of its image, if it has one. ``hidden``: those of the node that do not reach the container.
-    ``container``: what ``prefix`` starts."""
+    ``prefix``: a command that runs the rest of the line. It must pass on open files, and show the
+    node's paths and process ids. Variables belong in ``env``, because a warm start loses those that
+    a prefix sets.
+
+    ``image_env``: the variables of its image, if it has one. ``hidden``: those of the node that do
+    not reach the container.
+    ``container``: what ``prefix`` starts.
+    """
 
     prefix: tuple[str, ...] = ()
     python: str = sys.executable
@@ -44,7 +49,9 @@ class PreparedRuntime:
         """A short name that equal runtimes share."""
         # The latter names a file of one attempt.
         prefix = self.container.command if self.container else self.prefix
-        return blake2b(repr((prefix, self.python, sorted(self.env.items()))).encode(), digest_size=6).hexdigest()
+        return blake2b(
+            repr((prefix, self.python, sorted(self.env.items()))).encode(), digest_size=6
+        ).hexdigest()
 
 
 NODE_RUNTIME = PreparedRuntime()  # the node's own Python

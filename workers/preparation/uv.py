@@ -27,17 +27,26 @@ _FROM_PIP = {
     "cert": ("SSL_CERT_FILE", " ", ()),
 }
 _OUTAGE = re.compile(
-    r"error sending request|Request failed after|HTTP status server error|429 Too Many|operation timed out|network timeout"
-    rf"|{NOT_STARTED}|error decoding response body|Could not resolve host|Failed to connect to|Distribution not found at|Hash mismatch"
+    r"error sending request|Request failed after|HTTP status server error|429 Too Many"
+    r"|operation timed out|network timeout"
+    rf"|{NOT_STARTED}|error decoding response body|Could not resolve host"
+    r"|Failed to connect to|Distribution not found at|Hash mismatch"
 )
 _DISK_FULL = re.compile(r"No space left on device|Disk quota exceeded")
 
 
 def index_variables(node: Mapping[str, str], job: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that set uv's indexes. The job's win over the node's, and on each side uv's own win over pip's."""
+    """Return the variables that set uv's indexes.
+
+    The job's win over the node's, and on each side uv's own win over pip's.
+    """
     found: dict[str, str] = {}
     for env, files in ((node, _pip_files(node)), (job, {})):
-        own = {name: value for name, value in env.items() if name.startswith("UV_") or name == "SSL_CERT_FILE"}
+        own = {
+            name: value
+            for name, value in env.items()
+            if name.startswith("UV_") or name == "SSL_CERT_FILE"
+        }
         for setting, (name, separator, aliases) in _FROM_PIP.items():
             value = env.get(f"PIP_{setting.upper().replace('-', '_')}") or files.get(setting)
             if value:
@@ -58,18 +67,33 @@ def _without(variables: Mapping[str, str], names: tuple[str, ...]) -> dict[str, 
 
 
 def _pip_files(env: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings in pip's files. See https://pip.pypa.io/en/stable/topics/configuration/ for their order."""
+    """Return the settings in pip's files.
+
+    See https://pip.pypa.io/en/stable/topics/configuration/ for their order.
+    """
     home = env.get("HOME", "/nonexistent")
     own = env.get("PIP_CONFIG_FILE", "")
-    system = [f"{folder}/pip/pip.conf" for folder in env.get("XDG_CONFIG_DIRS", "/etc/xdg").split(":")]
-    user = [f"{home}/.pip/pip.conf", f"{env.get('XDG_CONFIG_HOME', f'{home}/.config')}/pip/pip.conf"]
+    system = [
+        f"{folder}/pip/pip.conf" for folder in env.get("XDG_CONFIG_DIRS", "/etc/xdg").split(":")
+    ]
+    user = [
+        f"{home}/.pip/pip.conf",
+        f"{env.get('XDG_CONFIG_HOME', f'{home}/.config')}/pip/pip.conf",
+    ]
     parser = configparser.RawConfigParser(strict=False)
     try:
         parser.read([] if own == os.devnull else [*system, "/etc/pip.conf", *user, own])
     except configparser.Error as error:
-        raise CannotPrepare(f"cannot read pip's settings on this node: {type(error).__name__} in {getattr(error, 'source', '')}") from None
+        raise CannotPrepare(
+            f"cannot read pip's settings on this node: {type(error).__name__} in "
+            f"{getattr(error, 'source', '')}"
+        ) from None
     sections = [section for section in ("global", "install") if section in parser]
-    return {name.replace("_", "-"): value for section in sections for name, value in parser.items(section)}
+    return {
+        name.replace("_", "-"): value
+        for section in sections
+        for name, value in parser.items(section)
+    }
 
 
 def end_search_at(folder: Path) -> None:
@@ -79,9 +103,14 @@ def end_search_at(folder: Path) -> None:
 
 
 class UvRunner:
-    """``variables``: those that decide which packages it finds. ``prefix``: runs it in a container. ``cache``: name of its own."""
+    """``variables``: those that decide which packages it finds.
 
-    def __init__(self, preparation: PreparationContext, prefix: tuple[str, ...] = (), cache: str = "uv") -> None:
+    ``prefix``: runs it in a container. ``cache``: name of its own.
+    """
+
+    def __init__(
+        self, preparation: PreparationContext, prefix: tuple[str, ...] = (), cache: str = "uv"
+    ) -> None:
         self._preparation = preparation
         self.prefix = prefix
         self._cache = cache
@@ -94,31 +123,75 @@ class UvRunner:
         """The settings for which uv has no variable."""
         return ["--no-index"] if "PIP_NO_INDEX" in self.variables else []
 
-    def run(self, *arguments: str | Path, cwd: Path, what: str, env: Mapping[str, str] | None = None) -> None:
+    def run(
+        self, *arguments: str | Path, cwd: Path, what: str, env: Mapping[str, str] | None = None
+    ) -> None:
         """Run uv. Raises like ``call``."""
-        self.call([self.program, *map(str, arguments), *(self.pip_options if arguments[0] == "pip" else ())], cwd, what, env or {})
+        self.call(
+            [
+                self.program,
+                *map(str, arguments),
+                *(self.pip_options if arguments[0] == "pip" else ()),
+            ],
+            cwd,
+            what,
+            env or {},
+        )
 
-    def install(self, locked: lock.PackageLock, options: list[str], code: Path, env: dict[str, str]) -> None:
-        """Install exactly the packages of a lock, where ``options`` say. ``code``: has its sources. Raises like ``call``."""
+    def install(
+        self, locked: lock.PackageLock, options: list[str], code: Path, env: dict[str, str]
+    ) -> None:
+        """Install exactly the packages of a lock, where ``options`` say.
+
+        ``code``: has its sources. Raises like ``call``.
+        """
         locked = lock.with_secrets(locked, self.secrets)
         options = [*options, "--no-deps", "--preview-features", "pylock"]
         options += [f"--refresh-package={name}" for name in lock.list_external_packages(locked)]
         if locked.indexes:  # uv takes the logins from them
-            env = env | {"UV_EXTRA_INDEX_URL": " ".join([*locked.indexes, *self.variables.get("UV_EXTRA_INDEX_URL", "").split()])}
+            env = env | {
+                "UV_EXTRA_INDEX_URL": " ".join(
+                    [*locked.indexes, *self.variables.get("UV_EXTRA_INDEX_URL", "").split()]
+                )
+            }
         file = code / "pylock.keepstep.toml"
         file.write_text(locked.text)
-        self.run("pip", "install", "-r", file.name, *options, cwd=code, what="runtime: cannot install the packages", env=env)
+        self.run(
+            "pip",
+            "install",
+            "-r",
+            file.name,
+            *options,
+            cwd=code,
+            what="runtime: cannot install the packages",
+            env=env,
+        )
         file.unlink()  # it may have secrets
 
     def call(self, command: list[str], cwd: Path, what: str, env: Mapping[str, str]) -> None:
-        """Run a program that may use uv. ``what`` begins the error. Raises UnusableJob, CannotPrepare, OSError."""
+        """Run a program that may use uv.
+
+        ``what`` begins the error. Raises UnusableJob, CannotPrepare, OSError.
+        """
         preparation = self._preparation
         downloads = preparation.entry(self._cache, "uv's cache", lambda _: None)
         with contextlib.closing(downloads), preparation.cache.changing(downloads):
-            node = {name: value for name, value in preparation.env.items() if not name.startswith(("UV_", "VIRTUAL_ENV", "CONDA_PREFIX"))}
-            ours = {"UV_CACHE_DIR": str(downloads.path), "UV_NO_PROGRESS": "1", "NO_COLOR": "1", "UV_SYSTEM_PYTHON": "0"}
+            node = {
+                name: value
+                for name, value in preparation.env.items()
+                if not name.startswith(("UV_", "VIRTUAL_ENV", "CONDA_PREFIX"))
+            }
+            ours = {
+                "UV_CACHE_DIR": str(downloads.path),
+                "UV_NO_PROGRESS": "1",
+                "NO_COLOR": "1",
+                "UV_SYSTEM_PYTHON": "0",
+            }
             code, output = preparation.run(
-                command, cwd, node | dict(preparation.secrets) | self.variables | ours | dict(env), prefix=self.prefix
+                command,
+                cwd,
+                node | dict(preparation.secrets) | self.variables | ours | dict(env),
+                prefix=self.prefix,
             )
         if code == 0:
             return
@@ -132,5 +205,9 @@ def classify_failure(what: str, code: int, output: str) -> CannotPrepare:
     if code < 0 or code == 128 + signal.SIGKILL:  # a shell reports the latter for its child
         return CannotPrepare(f"{what}: the process was killed by signal {abs(code) % 128}")
     words = " ".join(output[max(0, output.rfind("\nerror: ")) :].split())
-    words = words if len(words) <= SHOWN else f"{words[: SHOWN // 3]} ... {words[-2 * SHOWN // 3 :]}"
-    return (CannotPrepare if _OUTAGE.search(output) else UnusableJob)(f"{what}: {words or f'exit code {code}'}")
+    words = (
+        words if len(words) <= SHOWN else f"{words[: SHOWN // 3]} ... {words[-2 * SHOWN // 3 :]}"
+    )
+    return (CannotPrepare if _OUTAGE.search(output) else UnusableJob)(
+        f"{what}: {words or f'exit code {code}'}"
+    )

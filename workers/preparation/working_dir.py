@@ -1,7 +1,8 @@
-"""Make a rank's working directory: unpack the code bundle in the job's folder, and check that it does not hide the ``keepstep`` package.
+"""Make a rank's working directory: unpack the code bundle in the job's folder, and check that it
+does not hide the ``keepstep`` package.
 
-The directory appears completely or not at all: we unpack beside it, then rename. Other nodes and later attempts reuse it, with everything
-that the script has written there.
+The directory appears completely or not at all: we unpack beside it, then rename. Other nodes and
+later attempts reuse it, with everything that the script has written there.
 """
 
 from __future__ import annotations
@@ -26,16 +27,27 @@ PLACEHOLDERS = (".gitkeep", ".gitignore", ".keep")  # they only make git keep a 
 
 
 class StorageRefused(CannotPrepare):
-    """The job may not create its folder. One node cannot tell a wrong path from its own broken mount."""
+    """The job may not create its folder.
+
+    One node cannot tell a wrong path from its own broken mount.
+    """
 
 
 def job_home(storage_url: str, job_id: str) -> Path:
-    """Return the job's own folder. If its storage is an object store, that is a folder for temporary files."""
+    """Return the job's own folder.
+
+    If its storage is an object store, that is a folder for temporary files.
+    """
     return local_path(storage_url) or user_folder(USERS_TMP) / job_id
 
 
-def prepare_working_dir(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iterable[str] = ()) -> Path:
-    """Create or find the working directory. ``outputs``: their paths. Raises CannotPrepare, UnusableJob."""
+def prepare_working_dir(
+    storage_url: str, job_id: str, bundle_url: str | None, outputs: Iterable[str] = ()
+) -> Path:
+    """Create or find the working directory.
+
+    ``outputs``: their paths. Raises CannotPrepare, UnusableJob.
+    """
     home = job_home(storage_url, job_id)
     work = home / "work"
     try:
@@ -54,7 +66,10 @@ def prepare_working_dir(storage_url: str, job_id: str, bundle_url: str | None, o
         raise CannotPrepare(f"cannot create the working directory {work}: {error}") from error
     for name in ("keepstep", "keepstep.py"):
         if (work / name).exists():
-            raise UnusableJob(f"the bundle holds {name!r}, which would hide the package that scripts import; rename it")
+            raise UnusableJob(
+                f"the bundle holds {name!r}, which would hide the package that scripts import; "
+                "rename it"
+            )
     return work
 
 
@@ -89,7 +104,10 @@ def _clear_outputs(code: LocalFolder, outputs: Iterable[str]) -> None:
     """Make sure that no file of the code can pass for a result."""
     for path in [path for top in outputs for path, _ in walk_files(code, top)]:
         if os.path.basename(path) not in PLACEHOLDERS:
-            raise UnusableJob(f"outputs: the job's code already has {path}, which would pass for a result; list it in .keepstepignore")
+            raise UnusableJob(
+                f"outputs: the job's code already has {path}, which would pass for a result; "
+                "list it in .keepstepignore"
+            )
         folder, name = locate_file(code, path)
         folder.remove(name)
 

@@ -1,6 +1,8 @@
-"""A connection between two agents of a job. It blocks, so use it in a thread; the bytes of state then move without the GIL.
+"""A connection between two agents of a job.
 
-After the ``handshake``, the caller sends requests one after the other. A message is a typed value as JSON, and raw bytes may follow it.
+It blocks, so use it in a thread; the bytes of state then move without the GIL. After the
+``handshake``, the caller sends requests one after the other. A message is a typed value as JSON,
+and raw bytes may follow it.
 """
 
 from __future__ import annotations
@@ -28,20 +30,30 @@ T = TypeVar("T")
 
 
 class PeerChannel:
-    """Every method raises ConnectionError if the other end is gone, silent or speaks nonsense. Then close the channel."""
+    """Every method raises ConnectionError if the other end is gone, silent or speaks nonsense.
+
+    Then close the channel.
+    """
 
     def __init__(self, connection: socket.socket, silence_s: float = SILENCE_S) -> None:
         self._socket = connection
         connection.setblocking(True)  # with Python's timeouts, MSG_WAITALL would not wait
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-            connection.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", *divmod(round(silence_s * 1e6), 10**6)))
+            connection.setsockopt(
+                socket.SOL_SOCKET, option, struct.pack("ll", *divmod(round(silence_s * 1e6), 10**6))
+            )
 
     @classmethod
     def open(cls, address: PeerAddress, silence_s: float = SILENCE_S) -> PeerChannel:
         """Connect to the agent at ``address``."""
         with _as_connection_error():
-            return cls(open_connection(address.host, address.port, address.token, AGENT_GREETING, silence_s), silence_s)
+            return cls(
+                open_connection(
+                    address.host, address.port, address.token, AGENT_GREETING, silence_s
+                ),
+                silence_s,
+            )
 
     def close(self) -> None:
         self._socket.close()
@@ -63,10 +75,15 @@ class PeerChannel:
         self.send_bytes(_LENGTHS.pack(len(name), len(body)) + name.encode() + body)
 
     def receive(self, *kinds: type[T]) -> T:
-        """Return the next message, which must be one of the dataclasses ``kinds``. Raises StateError if the other end refused."""
+        """Return the next message, which must be one of the dataclasses ``kinds``.
+
+        Raises StateError if the other end refused.
+        """
         name_length, length = _LENGTHS.unpack(self.receive_bytes(_LENGTHS.size))
         if length > LARGEST_MESSAGE:
-            raise ConnectionError(f"a message has {length} bytes, but the limit is {LARGEST_MESSAGE}")
+            raise ConnectionError(
+                f"a message has {length} bytes, but the limit is {LARGEST_MESSAGE}"
+            )
         name = self.receive_bytes(name_length).decode(errors="replace")
         body = self.receive_bytes(length)
         if name == _REFUSAL:
@@ -91,7 +108,10 @@ class PeerChannel:
                 start += count
 
     def await_close(self) -> bool:
-        """Wait without a limit. Return True if the other end closes in good order, and False if it sends a byte."""
+        """Wait without a limit.
+
+        Return True if the other end closes in good order, and False if it sends a byte.
+        """
         with _as_connection_error():
             while True:
                 with contextlib.suppress(BlockingIOError):

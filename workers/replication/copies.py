@@ -1,7 +1,8 @@
 """Copies: the snapshots in a node's memory that are not in the slots of its ranks.
 
-A copy is the file ``copies-<step>/snap-<rank>-0``, in the format of a slot. It comes from the inbox, from a slot of an earlier
-lineup, or from another node for a resize. One with only the rank's own part is sparse. Copies are verified when they are used.
+A copy is the file ``copies-<step>/snap-<rank>-0``, in the format of a slot. It comes from the
+inbox, from a slot of an earlier lineup, or from another node for a resize. One with only the rank's
+own part is sparse. Copies are verified when they are used.
 """
 
 from __future__ import annotations
@@ -16,7 +17,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.formats.slots import COMPLETE, OWN_ONLY, SlotHeader, SlotSection, copy_path, read_header
+from keepstep.snapshot.formats.slots import (
+    COMPLETE,
+    OWN_ONLY,
+    SlotHeader,
+    SlotSection,
+    copy_path,
+    read_header,
+)
 from workers.contract.agent_messages import SnapshotCopy
 
 KEPT_STEPS = 2  # as many as a rank's slots hold
@@ -27,13 +35,32 @@ _FILE = re.compile(r"snap-(\d+)-\d")
 def list_copies(shm: Path) -> tuple[SnapshotCopy, ...]:
     """List the copies on this node, without verifying them."""
     folders = NodeFiles(Path(glob.escape(str(shm)))).copies("*")
-    headers = [(path, read_header(path)) for path in map(Path, glob.glob(str(NodeFiles(folders).snapshot("*", 0))))]
-    usable = [h for path, h in headers if h and h.sound and h.state in (COMPLETE, OWN_ONLY) and path == copy_path(shm, h.rank, h.step)]
-    return tuple(sorted((SnapshotCopy(h.rank, h.step, h.complete, h.world_size) for h in usable), key=lambda c: (c.step, c.rank)))
+    headers = [
+        (path, read_header(path))
+        for path in map(Path, glob.glob(str(NodeFiles(folders).snapshot("*", 0))))
+    ]
+    usable = [
+        h
+        for path, h in headers
+        if h
+        and h.sound
+        and h.state in (COMPLETE, OWN_ONLY)
+        and path == copy_path(shm, h.rank, h.step)
+    ]
+    return tuple(
+        sorted(
+            (SnapshotCopy(h.rank, h.step, h.complete, h.world_size) for h in usable),
+            key=lambda c: (c.step, c.rank),
+        )
+    )
 
 
 def store_local_state(shm: Path, header: SlotHeader, data: bytes) -> None:
-    """Store the own arrays and description of another node's rank, unless they are damaged or there is a copy. Raises OSError."""
+    """Store the own arrays and description of another node's rank, unless they are damaged or there
+    is a copy.
+
+    Raises OSError.
+    """
     path = copy_path(shm, header.rank, header.step)
     view = memoryview(data)
     part = SlotSection(path.name, view[: header.own_arrays], view[header.own_arrays :])
@@ -49,8 +76,13 @@ def store_local_state(shm: Path, header: SlotHeader, data: bytes) -> None:
 
 
 def convert_slots_to_copies(shm: Path, ranks: Collection[int], world_size: int) -> None:
-    """Turn the snapshots of other ranks, or of another number of ranks, into copies. Call it while no rank runs."""
-    for path, rank in [(shm / name, int(file[1])) for name in _names(shm) if (file := _FILE.fullmatch(name))]:
+    """Turn the snapshots of other ranks, or of another number of ranks, into copies.
+
+    Call it while no rank runs.
+    """
+    for path, rank in [
+        (shm / name, int(file[1])) for name in _names(shm) if (file := _FILE.fullmatch(name))
+    ]:
         header = read_header(path)
         if header is None or not header.complete or header.rank != rank:
             if rank not in ranks:
@@ -62,8 +94,12 @@ def convert_slots_to_copies(shm: Path, ranks: Collection[int], world_size: int) 
 
 
 def prune_copies(shm: Path, ranks: Collection[int], world_size: int, step: int) -> None:
-    """Remove the copies that are of no use once all ranks can restore ``step``: newer ones, and older ones that only fill the memory."""
-    useful = {c.step for c in list_copies(shm) if c.step <= step} - (_list_reassigned_steps(shm, ranks, world_size) - {step})
+    """Remove the copies that are of no use once all ranks can restore ``step``: newer ones, and
+    older ones that only fill the memory.
+    """
+    useful = {c.step for c in list_copies(shm) if c.step <= step} - (
+        _list_reassigned_steps(shm, ranks, world_size) - {step}
+    )
     _drop(shm, _steps(shm) - set(sorted(useful)[-KEPT_STEPS:]))
 
 
@@ -77,7 +113,11 @@ def drop_reassigned_copies(shm: Path, ranks: Collection[int], world_size: int) -
 
 
 def _list_reassigned_steps(shm: Path, ranks: Collection[int], world_size: int) -> set[int]:
-    return {c.step for c in list_copies(shm) if c.world_size != world_size or (c.whole and c.rank not in ranks)}
+    return {
+        c.step
+        for c in list_copies(shm)
+        if c.world_size != world_size or (c.whole and c.rank not in ranks)
+    }
 
 
 def _steps(shm: Path) -> set[int]:

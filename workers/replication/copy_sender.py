@@ -1,7 +1,8 @@
-"""Sends the newest snapshots of a job on one node to its copy holder, in a thread. No rank waits for it.
+"""Sends the newest snapshots of a job on one node to its copy holder, in a thread.
 
-A rank must not overwrite a snapshot while it is sent. If rounds run, they keep it as the safe step for that long. Without rounds, a small
-one is first copied aside, and a large one has the two intervals in which a slot lives. The holder's checksums decide in each case.
+No rank waits for it. A rank must not overwrite a snapshot while it is sent. If rounds run, they
+keep it as the safe step for that long. Without rounds, a small one is first copied aside, and a
+large one has the two intervals in which a slot lives. The holder's checksums decide in each case.
 """
 
 from __future__ import annotations
@@ -19,7 +20,13 @@ from typing import Any
 from keepstep.protocol.node_files import NodeFiles, read_rank_file
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.formats.slots import PACKED_HEADER, SectionKind, SlotHeader, iter_headers, parse_header
+from keepstep.snapshot.formats.slots import (
+    PACKED_HEADER,
+    SectionKind,
+    SlotHeader,
+    iter_headers,
+    parse_header,
+)
 from keepstep.state.tree import StateError
 from workers.replication.channel import PeerChannel
 from workers.replication.copy_store import CopyAck, CopyOffer, SketchTransfer
@@ -40,7 +47,10 @@ LAG_S = 10.0  # by which a first transfer may fall behind the pace that it needs
 ASIDE_BYTES = 32 << 20  # of all ranks
 PIECE_BYTES = 8 << 20  # between two looks at the slot and the clock
 TRIES = 5  # in a row, before the holder counts as failed
-OVERTAKEN = "the ranks overwrite their snapshots before these are sent. Raise checkpoint.snapshot_every_steps, or use a faster network"
+OVERTAKEN = (
+    "the ranks overwrite their snapshots before these are sent. "
+    "Raise checkpoint.snapshot_every_steps, or use a faster network"
+)
 
 
 class SnapshotOverwrittenError(StateError):
@@ -48,7 +58,10 @@ class SnapshotOverwrittenError(StateError):
 
 
 def choose_pause(sent_s: float, step_s: float) -> float:
-    """Return the seconds of rest after a transfer that took ``sent_s``. Within two steps, it makes no rank skip a snapshot."""
+    """Return the seconds of rest after a transfer that took ``sent_s``.
+
+    Within two steps, it makes no rank skip a snapshot.
+    """
     if step_s >= LONG_STEP_S:
         return max(0.0, sent_s - 2 * step_s) * (1 / SKIPPING_SHARE - 1)
     return max(2 * LONG_STEP_S, sent_s * (1 / SHARE - 1))
@@ -66,10 +79,12 @@ class _OutgoingSnapshot:
 
 
 class CopySender:
-    """Lasts for one generation and one holder. ``step``: the newest that the holder has confirmed. ``problem``: why it has given up.
+    """Lasts for one generation and one holder.
 
-    Its owner keeps ``step_s``, the duration of a step, up to date. The thread calls ``progress`` for the newest finished step, and
-    ``overtaken`` if only rounds can help."""
+    ``step``: the newest that the holder has confirmed. ``problem``: why it has given up. Its owner
+    keeps ``step_s``, the duration of a step, up to date. The thread calls ``progress`` for the
+    newest finished step, and ``overtaken`` if only rounds can help.
+    """
 
     def __init__(
         self,
@@ -118,7 +133,10 @@ class CopySender:
                 due_at = time.monotonic() + max(LONG_STEP_S, self._note_duration(begun))
 
     def _note_duration(self, begun: float) -> float:
-        """Return the next pause. The fastest of three transfers decides, because a holder needs new pages for its first two."""
+        """Return the next pause.
+
+        The fastest of three transfers decides, because a holder needs new pages for its first two.
+        """
         self._durations.append(time.monotonic() - begun)
         return choose_pause(min(self._durations), self.step_s)
 
@@ -135,10 +153,18 @@ class CopySender:
             self.problem = str(error) or type(error).__name__
 
     def _find_newest(self) -> int:
-        """Return the newest step that all ranks have, or 0. A restart has the network and the cores to itself."""
+        """Return the newest step that all ranks have, or 0.
+
+        A restart has the network and the cores to itself.
+        """
         if self._progress() <= max(self._seat.restored, self.step):
             return 0
-        common = set.intersection(*({h.step for *_, h in iter_headers(self._shm, [rank]) if h.complete} for rank in self._seat.ranks))
+        common = set.intersection(
+            *(
+                {h.step for *_, h in iter_headers(self._shm, [rank]) if h.complete}
+                for rank in self._seat.ranks
+            )
+        )
         rounds = self._rounds()
         if rounds and (call := rounds.call):
             common &= {call.verdict.agreed}
@@ -162,14 +188,24 @@ class CopySender:
             if not held and sum(snapshot.header.end for snapshot in snapshots) <= ASIDE_BYTES:
                 snapshots = [_copy_aside(stack, snapshot) for snapshot in snapshots]
             has_sketches = self._send_sketches(channel, step)
-            channel.send(CopyOffer(self._seat.generation, self._seat.restored, tuple(snapshot.header for snapshot in snapshots)))
+            channel.send(
+                CopyOffer(
+                    self._seat.generation,
+                    self._seat.restored,
+                    tuple(snapshot.header for snapshot in snapshots),
+                )
+            )
             self.step = _answer_reads(channel, snapshots, is_first=not self.step).step
             self._awaits_sketches = not has_sketches
 
     def _open(self, stack: contextlib.ExitStack, step: int, rank: int) -> _OutgoingSnapshot:
         try:
             return _OutgoingSnapshot(
-                *stack.enter_context(MemorySource(self._shm).opened(SectionAddress(step, self._seat.world_size, rank, SectionKind.SHARED)))
+                *stack.enter_context(
+                    MemorySource(self._shm).opened(
+                        SectionAddress(step, self._seat.world_size, rank, SectionKind.SHARED)
+                    )
+                )
             )
         except StateError as error:
             raise SnapshotOverwrittenError(OVERTAKEN) from error
@@ -180,14 +216,21 @@ class CopySender:
             self._send_sketches(channel, self.step)
 
     def _send_sketches(self, channel: PeerChannel, step: int) -> bool:
-        """Send those that begin or end at ``step``. Return whether each rank had one that begins there."""
+        """Send those that begin or end at ``step``.
+
+        Return whether each rank had one that begins there.
+        """
         is_complete = True
         for rank in self._seat.ranks:
             sketches = read_sketches(self._shm, rank)
             stages = b""
             with contextlib.suppress(OSError):
                 stages = read_rank_file(NodeFiles(self._shm).stages(rank))
-            packed = [sketch.pack() for base, sketch in sketches.items() if step in (base, sketch.header.step)]
+            packed = [
+                sketch.pack()
+                for base, sketch in sketches.items()
+                if step in (base, sketch.header.step)
+            ]
             channel.send(SketchTransfer(rank, len(stages), tuple(map(len, packed))))
             channel.send_bytes(b"".join((stages, *packed)))
             is_complete &= step in sketches
@@ -201,27 +244,40 @@ def _copy_aside(stack: contextlib.ExitStack, snapshot: _OutgoingSnapshot) -> _Ou
     return _OutgoingSnapshot(file, snapshot.header)
 
 
-def _answer_reads(channel: PeerChannel, snapshots: Sequence[_OutgoingSnapshot], is_first: bool) -> CopyAck:
-    """Give up early on a first transfer that cannot finish in time, because ranks skip snapshots for it. Raises StateError, OSError."""
+def _answer_reads(
+    channel: PeerChannel, snapshots: Sequence[_OutgoingSnapshot], is_first: bool
+) -> CopyAck:
+    """Give up early on a first transfer that cannot finish in time, because ranks skip snapshots
+    for it.
+
+    Raises StateError, OSError.
+    """
     total = sum(snapshot.header.end for snapshot in snapshots)
     limit_s = min(LONGEST_S, SILENCE_S + total / SLOWEST_BYTES_PER_S)
     begun = time.monotonic()
     sent = 0
     while isinstance(request := _receive_request(channel, snapshots), ReadRange):
         snapshot = snapshots[request.address.rank]
-        for start, size in list_extents(snapshot.header, request.address.part, request.start, request.size):
+        for start, size in list_extents(
+            snapshot.header, request.address.part, request.start, request.size
+        ):
             for at in range(start, start + size, PIECE_BYTES):
                 snapshot.require_unchanged()
                 spent_s = time.monotonic() - begun
                 if spent_s > limit_s or (is_first and spent_s > LAG_S + limit_s * sent / total):
-                    raise StateError(f"sending one step takes more than {limit_s:.0f} s. Check the network between the nodes")
+                    raise StateError(
+                        f"sending one step takes more than {limit_s:.0f} s. "
+                        "Check the network between the nodes"
+                    )
                 count = min(PIECE_BYTES, start + size - at)
                 channel.send_file(snapshot.file, at, count)
                 sent += count
     return request
 
 
-def _receive_request(channel: PeerChannel, snapshots: Sequence[_OutgoingSnapshot]) -> ReadRange | CopyAck:
+def _receive_request(
+    channel: PeerChannel, snapshots: Sequence[_OutgoingSnapshot]
+) -> ReadRange | CopyAck:
     kinds: tuple[type[Any], ...] = (ReadRange, CopyAck)
     try:
         request: ReadRange | CopyAck = channel.receive(*kinds)

@@ -1,9 +1,12 @@
 """The copy holder's side of a transfer. ``workers.replication.copy_sender`` is the other one.
 
-    sender: Offer -> holder: Read, and the sender answers with the bytes, as often as needed -> holder: Held
+    sender: Offer
+    -> holder: Read, and the sender answers with the bytes, as often as needed
+    -> holder: Held
 
-A step arrives in a folder of its own, which gets its name among the ``list_copies`` once all ranks are verified. It reuses the files of the
-older of two steps. So the newer one stays whole, and blocks that have not changed are not sent.
+A step arrives in a folder of its own, which gets its name among the ``list_copies`` once all ranks
+are verified. It reuses the files of the older of two steps. So the newer one stays whole, and
+blocks that have not changed are not sent.
 """
 
 from __future__ import annotations
@@ -32,7 +35,10 @@ from workers.replication.sources import BufferFiller, ReadRange, SectionAddress
 
 @dataclass(frozen=True)
 class CopyOffer:
-    """The snapshots of one step, by rank. ``restored``: the step from which ``generation`` began; 0: not from memory."""
+    """The snapshots of one step, by rank.
+
+    ``restored``: the step from which ``generation`` began; 0: not from memory.
+    """
 
     generation: int
     restored: int
@@ -46,7 +52,10 @@ class CopyAck:
 
 @dataclass(frozen=True)
 class SketchTransfer:
-    """What a rank's resume needs to be verified. The bytes follow: its file about stages, then each sketch. There is no answer."""
+    """What a rank's resume needs to be verified.
+
+    The bytes follow: its file about stages, then each sketch. There is no answer.
+    """
 
     rank: int
     stages_size: int
@@ -55,7 +64,10 @@ class SketchTransfer:
 
 @dataclass(frozen=True)
 class _OfferSource:
-    """The ``Source`` behind an offer. Its channel cannot be opened again, so no error is worth a retry."""
+    """The ``Source`` behind an offer.
+
+    Its channel cannot be opened again, so no error is worth a retry.
+    """
 
     offer: CopyOffer
     channel: PeerChannel
@@ -73,11 +85,21 @@ class _OfferSource:
 
 
 class CopyStore:
-    """``shortage``: why it has given way. Its threads call ``make_folder`` before they write, and ``changed`` after urgent news.
+    """``shortage``: why it has given way.
 
-    ``step_bytes``: the most that one step may take. The job writes the headers of an offer, and often no cgroup limits a holder."""
+    Its threads call ``make_folder`` before they write, and ``changed`` after urgent news.
 
-    def __init__(self, shm: Path, make_folder: Callable[[], None], changed: Callable[[], object], step_bytes: float = math.inf) -> None:
+    ``step_bytes``: the most that one step may take. The job writes the headers of an offer, and
+    often no cgroup limits a holder.
+    """
+
+    def __init__(
+        self,
+        shm: Path,
+        make_folder: Callable[[], None],
+        changed: Callable[[], object],
+        step_bytes: float = math.inf,
+    ) -> None:
         self._shm = shm
         self._files = NodeFiles(shm)
         self._make_folder = make_folder
@@ -94,11 +116,16 @@ class CopyStore:
 
     def list_steps(self) -> list[int]:
         """Return the steps of which it has all ranks, oldest first."""
-        counts = Counter((copy.step, copy.world_size) for copy in list_copies(self._shm) if copy.whole)
+        counts = Counter(
+            (copy.step, copy.world_size) for copy in list_copies(self._shm) if copy.whole
+        )
         return [step for (step, world_size), count in counts.items() if count == world_size]
 
     def seal(self) -> None:
-        """Take no more offers, and keep the whole steps. The older one goes if the job could not restore beside it. It blocks."""
+        """Take no more offers, and keep the whole steps.
+
+        The older one goes if the job could not restore beside it. It blocks.
+        """
         self._is_sealed = True
         with self._taking_over(None), contextlib.suppress(OSError):
             shutil.rmtree(self._files.arriving_copy(), ignore_errors=True)
@@ -106,7 +133,10 @@ class CopyStore:
                 self._keep_only(self.list_steps()[-1:])
 
     def give_way(self, why: str) -> None:
-        """Free all but the newest step, which may be the last good state. Only the coordinator knows that. It blocks."""
+        """Free all but the newest step, which may be the last good state.
+
+        Only the coordinator knows that. It blocks.
+        """
         self.shortage = why
         with self._taking_over(None):
             if not self._is_sealed:
@@ -145,7 +175,10 @@ class CopyStore:
         fetcher = SnapshotFetcher(self._shm)
         sources = [_OfferSource(offer, channel)]
         for rank in range(len(offer.headers)):
-            fetcher.overwrite(slot_path(arriving, rank, 0), FetchRequest(step, len(offer.headers), rank, sources, sources))
+            fetcher.overwrite(
+                slot_path(arriving, rank, 0),
+                FetchRequest(step, len(offer.headers), rank, sources, sources),
+            )
         arriving.rename(self._files.copies(step))
         if not kept:
             self._changed()
@@ -156,11 +189,17 @@ class CopyStore:
         return header is None or (header.generation < offer.generation and step > offer.restored)
 
     def _require_room(self, offer: CopyOffer, kept: list[int]) -> None:
-        """Count both steps before the first is written. ``kept`` stays in any case, because the sender may die right now."""
+        """Count both steps before the first is written.
+
+        ``kept`` stays in any case, because the sender may die right now.
+        """
         size = sum(header.end for header in offer.headers)
         more = 2 * size - self._count_bytes()
         if size > self._step_bytes:
-            self.shortage = f"one step takes {size / 2**20:,.0f} MiB, more than the job's memory. Raise resources.memory_gb"
+            self.shortage = (
+                f"one step takes {size / 2**20:,.0f} MiB, more than the job's memory. "
+                "Raise resources.memory_gb"
+            )
         if self.shortage is None and more > 0 and more * MARGIN > free_bytes(self._shm):
             self.shortage = f"it has no room for {more / 2**20:,.0f} MiB more in shared memory"
         if self.shortage is not None:
@@ -169,11 +208,17 @@ class CopyStore:
             raise StateError(self.shortage)
 
     def _count_bytes(self) -> int:
-        return sum(file.stat().st_size for folder in self._list_folders([]) for file in folder.iterdir())
+        return sum(
+            file.stat().st_size for folder in self._list_folders([]) for file in folder.iterdir()
+        )
 
     def _list_folders(self, except_steps: list[int]) -> list[Path]:
         """The folder of an interrupted transfer is among them."""
-        return sorted(set(self._shm.glob(self._files.copies("*").name)).difference(map(self._files.copies, except_steps)))
+        return sorted(
+            set(self._shm.glob(self._files.copies("*").name)).difference(
+                map(self._files.copies, except_steps)
+            )
+        )
 
     def _recycle(self, kept: list[int]) -> None:
         """Give one of the other folders to the arriving step, and remove the rest."""
@@ -184,7 +229,9 @@ class CopyStore:
             folders[0].rename(self._files.arriving_copy())
 
     def _shrink_files(self, offer: CopyOffer) -> None:
-        """Otherwise each rank's file would keep its largest size, and together they could exceed the limit."""
+        """Otherwise each rank's file would keep its largest size, and together they could exceed
+        the limit.
+        """
         for rank, header in enumerate(offer.headers):
             path = slot_path(self._files.arriving_copy(), rank, 0)
             if path.exists() and path.stat().st_size > header.end:
@@ -196,7 +243,9 @@ class CopyStore:
 
     def _keep_sketches(self, message: SketchTransfer, channel: PeerChannel) -> None:
         sizes = (message.stages_size, *message.sizes)
-        if len(message.sizes) > RANK_SLOTS or not all(0 <= size <= MAX_FILE_BYTES for size in sizes):
+        if len(message.sizes) > RANK_SLOTS or not all(
+            0 <= size <= MAX_FILE_BYTES for size in sizes
+        ):
             raise ConnectionError("the sketches are too large")
         stages, *packed = map(channel.receive_bytes, sizes)
         new = {sketch.header.base_step: sketch for sketch in map(parse_sketch, packed) if sketch}
@@ -206,6 +255,8 @@ class CopyStore:
             self._make_folder()
             write_atomically(self._files.stages(message.rank), stages)
             sketches = (read_sketches(self._shm, message.rank) | new).values()
-            ordered = sorted(sketches, key=lambda sketch: (sketch.header.generation, sketch.header.base_step))
+            ordered = sorted(
+                sketches, key=lambda sketch: (sketch.header.generation, sketch.header.base_step)
+            )
             for slot, sketch in enumerate(ordered[-RANK_SLOTS:]):
                 write_sketch(self._shm, message.rank, slot, sketch)

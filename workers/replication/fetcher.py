@@ -1,7 +1,11 @@
-"""Complete a slot or a copy: verify what the file has, and take the rest from sources. It blocks, so give each rank a thread.
+"""Complete a slot or a copy: verify what the file has, and take the rest from sources.
 
-- A block passes through one buffer that stays in the cache. It reaches the file only if it matches its checksum.
-- A new file becomes usable only after its last byte. A repair writes only damaged bytes, so other nodes may read the file meanwhile.
+It blocks, so give each rank a thread.
+
+- A block passes through one buffer that stays in the cache. It reaches the file only if it matches
+  its checksum.
+- A new file becomes usable only after its last byte. A repair writes only damaged bytes, so other
+  nodes may read the file meanwhile.
 """
 
 from __future__ import annotations
@@ -54,7 +58,10 @@ class FetchCancelledError(Exception):
 
 @dataclass(frozen=True)
 class FetchRequest:
-    """A rank's snapshot, and the sources of its parts in the order to try them. ``shared``: None for a copy of only the own part."""
+    """A rank's snapshot, and the sources of its parts in the order to try them.
+
+    ``shared``: None for a copy of only the own part.
+    """
 
     step: int
     world_size: int
@@ -67,13 +74,19 @@ class FetchRequest:
 
     def is_in(self, header: SlotHeader) -> bool:
         identity = (header.step, header.world_size, header.rank)
-        return header.sound and header.state in (COMPLETE, OWN_ONLY) and identity == (self.step, self.world_size, self.rank)
+        return (
+            header.sound
+            and header.state in (COMPLETE, OWN_ONLY)
+            and identity == (self.step, self.world_size, self.rank)
+        )
 
 
 class SnapshotFetcher:
-    """``slot`` and ``copy`` return whether they needed a source. They raise StateError, OSError and Cancelled.
+    """``slot`` and ``copy`` return whether they needed a source.
 
-    Their threads call ``wrote`` with the bytes of each write."""
+    They raise StateError, OSError and Cancelled. Their threads call ``wrote`` with the bytes of
+    each write.
+    """
 
     def __init__(self, shm: Path, wrote: Callable[[int], None] = lambda count: None) -> None:
         self._shm = shm
@@ -83,7 +96,10 @@ class SnapshotFetcher:
         self._sizes: dict[Path, int] = {}  # that the files will have
 
     def cancel(self) -> None:
-        """Write nothing after this call. It waits for no source: a thread that does ends when its source answers or gives up."""
+        """Write nothing after this call.
+
+        It waits for no source: a thread that does ends when its source answers or gives up.
+        """
         self._cancelled.set()
         for file in self._files.copy():
             with file.lock:
@@ -98,21 +114,38 @@ class SnapshotFetcher:
 
         def worth(slot: int) -> tuple[bool, bool, bool, int]:
             header = slots[slot]
-            return not wanted.is_in(header), header.complete, header.step < wanted.step, header.sequence
+            return (
+                not wanted.is_in(header),
+                header.complete,
+                header.step < wanted.step,
+                header.sequence,
+            )
 
-        sequence = 0 if is_older else max((header.sequence for header in known.values() if header.sound), default=0) + 1
-        return self._complete(slot_path(self._shm, wanted.rank, min(slots, key=worth)), wanted, sequence)
+        sequence = (
+            0
+            if is_older
+            else max((header.sequence for header in known.values() if header.sound), default=0) + 1
+        )
+        return self._complete(
+            slot_path(self._shm, wanted.rank, min(slots, key=worth)), wanted, sequence
+        )
 
     def copy(self, wanted: FetchRequest) -> bool:
         return self._complete(copy_path(self._shm, wanted.rank, wanted.step), wanted, 0)
 
     def overwrite(self, path: Path, wanted: FetchRequest) -> None:
-        """Turn a verified copy of any step, if there is one, into the wanted snapshot. Blocks with the same checksum stay."""
+        """Turn a verified copy of any step, if there is one, into the wanted snapshot.
+
+        Blocks with the same checksum stay.
+        """
         before = read_header(path) or NOTHING
         header = self._fetch_header(wanted, 0)
         self._files.append(file := _CancellableFile(self._cancelled, self._wrote))
         with file.opened(path, header):
-            own, shared = (_PartInFile(file, header, wanted.address(part)) for part in (SectionKind.OWN, SectionKind.SHARED))
+            own, shared = (
+                _PartInFile(file, header, wanted.address(part))
+                for part in (SectionKind.OWN, SectionKind.SHARED)
+            )
             own.inherit(before)
             shared.inherit(before)
             self._fill(own, wanted.own)
@@ -120,7 +153,11 @@ class SnapshotFetcher:
             file.write(replace(header, state=COMPLETE).pack(), 0)
 
     def _fetch_header(self, wanted: FetchRequest, sequence: int) -> SlotHeader:
-        header = self._from_any(wanted.own, wanted.address(SectionKind.OWN), lambda source: source.header(wanted.address(SectionKind.OWN)))
+        header = self._from_any(
+            wanted.own,
+            wanted.address(SectionKind.OWN),
+            lambda source: source.header(wanted.address(SectionKind.OWN)),
+        )
         if not wanted.is_in(header):
             raise StateError(f"the header of rank {wanted.rank} was damaged during the transfer")
         return replace(header, state=WRITING, pinned=False, sequence=sequence)
@@ -129,7 +166,10 @@ class SnapshotFetcher:
         """Count the files of the other threads too."""
         self._sizes[path] = size
         with contextlib.suppress(OSError):  # the write reports it
-            missing = (end - (file.stat().st_blocks * 512 if file.exists() else 0) for file, end in self._sizes.copy().items())
+            missing = (
+                end - (file.stat().st_blocks * 512 if file.exists() else 0)
+                for file, end in self._sizes.copy().items()
+            )
             reclaim_memory(self._shm, MARGIN * sum(max(0, count) for count in missing))
 
     def _complete(self, path: Path, wanted: FetchRequest, sequence: int) -> bool:
@@ -140,11 +180,17 @@ class SnapshotFetcher:
             self._make_room(path, header.own_bytes if wanted.shared is None else header.end)
         self._files.append(file := _CancellableFile(self._cancelled, self._wrote))
         with file.opened(path, header):
-            needed = self._fill(_PartInFile(file, header, wanted.address(SectionKind.OWN)), wanted.own)
+            needed = self._fill(
+                _PartInFile(file, header, wanted.address(SectionKind.OWN)), wanted.own
+            )
             if wanted.shared is not None:
-                needed |= self._fill(_PartInFile(file, header, wanted.address(SectionKind.SHARED)), wanted.shared)
+                needed |= self._fill(
+                    _PartInFile(file, header, wanted.address(SectionKind.SHARED)), wanted.shared
+                )
             if not header.complete:
-                file.write(replace(header, state=OWN_ONLY if wanted.shared is None else COMPLETE).pack(), 0)
+                file.write(
+                    replace(header, state=OWN_ONLY if wanted.shared is None else COMPLETE).pack(), 0
+                )
         return needed
 
     def _fill(self, part: _PartInFile, sources: Sequence[SnapshotSource]) -> bool:
@@ -153,8 +199,16 @@ class SnapshotFetcher:
         self._from_any(sources, part.address, part.take)
         return True
 
-    def _from_any(self, sources: Sequence[SnapshotSource], address: SectionAddress, take: Callable[[SnapshotSource], T]) -> T:
-        """Return the result of the first source that succeeds. Retries unreachable ones. Raises StateError with all reasons."""
+    def _from_any(
+        self,
+        sources: Sequence[SnapshotSource],
+        address: SectionAddress,
+        take: Callable[[SnapshotSource], T],
+    ) -> T:
+        """Return the result of the first source that succeeds.
+
+        Retries unreachable ones. Raises StateError with all reasons.
+        """
         problems: dict[int, str] = {}
         failed_at: dict[int, float] = {}  # a large transfer may have run for minutes by then
         while not self._cancelled.is_set():
@@ -163,13 +217,19 @@ class SnapshotFetcher:
                     if number not in problems:
                         return take(source)
                 except ConnectionError as error:
-                    if time.monotonic() > failed_at.setdefault(number, time.monotonic()) + UNREACHABLE_S:
+                    if (
+                        time.monotonic()
+                        > failed_at.setdefault(number, time.monotonic()) + UNREACHABLE_S
+                    ):
                         problems[number] = str(error)
                 except (StateError, OSError) as error:
                     problems[number] = str(error)
             if len(problems) == len(sources):
                 why = "; ".join(dict.fromkeys(problems.values())) or "no other node has it"
-                raise StateError(f"the {address.part} part of rank {address.rank} is damaged or missing, and cannot be replaced: {why}")
+                raise StateError(
+                    f"the {address.part} part of rank {address.rank} is damaged or missing, "
+                    f"and cannot be replaced: {why}"
+                )
             self._cancelled.wait(RETRY_S)
         raise FetchCancelledError
 
@@ -205,11 +265,18 @@ class _CancellableFile:
             return target[: os.preadv(self._fd, [target], at)]
 
     def map_blocks(self, start: int, size: int) -> Iterator[memoryview]:
-        """Yield the blocks of a range that has no holes, to be filled in place. ``cancel`` does not wait for that."""
+        """Yield the blocks of a range that has no holes, to be filled in place.
+
+        ``cancel`` does not wait for that.
+        """
         for at in range(start, start + size, MAPPED_BYTES):
             skipped = at % mmap.ALLOCATIONGRANULARITY
             length = skipped + min(MAPPED_BYTES, start + size - at)
-            mapped = memoryview(mmap.mmap(self._fd, length, mmap.MAP_SHARED | mmap.MAP_POPULATE, offset=at - skipped))
+            mapped = memoryview(
+                mmap.mmap(
+                    self._fd, length, mmap.MAP_SHARED | mmap.MAP_POPULATE, offset=at - skipped
+                )
+            )
             yield from (mapped[first : first + BLOCK] for first in range(skipped, length, BLOCK))
 
     def write(self, data: bytes | memoryview, at: int) -> None:
@@ -236,7 +303,9 @@ class _PartInFile:
         self.address = address
         self._image, self._description = header.sections(address.part)
         self._size = self._image.stop - self._image.start
-        self._is_new = not (header.complete or (header.state == OWN_ONLY and address.part is SectionKind.OWN))
+        self._is_new = not (
+            header.complete or (header.state == OWN_ONLY and address.part is SectionKind.OWN)
+        )
         self._buffer = memoryview(bytearray(min(BLOCK, self._size)))
         # It begins with the blocks' checksums.
         self._text = memoryview(bytearray(self._description.stop - self._description.start))
@@ -248,24 +317,43 @@ class _PartInFile:
         """Note the blocks of the file's previous snapshot. Call it before any part is written."""
         image, description = before.sections(self.address.part)
         if before.complete and image == self._image:
-            self._inherited = bytes(self._file.read(memoryview(bytearray(description.stop - description.start)), description.start))
+            self._inherited = bytes(
+                self._file.read(
+                    memoryview(bytearray(description.stop - description.start)), description.start
+                )
+            )
 
     def verify(self) -> bool:
         """Return whether the file has the whole part."""
-        return not self._is_new and self._describe(self._file.read(self._text, self._description.start)) and not self._missing
+        return (
+            not self._is_new
+            and self._describe(self._file.read(self._text, self._description.start))
+            and not self._missing
+        )
 
     def take_empty(self) -> bool:
-        """Write a shared part that has no content. A rank that trains alone has no replica of it."""
+        """Write a shared part that has no content.
+
+        A rank that trains alone has no replica of it.
+        """
         image, text = empty_replicated_section()
-        if self.address.part is not SectionKind.SHARED or xxhash.xxh3_64_intdigest(text) != self._header.shared_xxh3:
+        if (
+            self.address.part is not SectionKind.SHARED
+            or xxhash.xxh3_64_intdigest(text) != self._header.shared_xxh3
+        ):
             return False
         self._file.write(image, self._image.start)
         self._file.write(text, self._description.start)
         return True
 
     def take(self, source: SnapshotSource) -> None:
-        """Take what is missing. Raises StateError if something still is, and what the source raises."""
-        if _outline(source.header(self.address), self.address.part) != _outline(self._header, self.address.part):
+        """Take what is missing.
+
+        Raises StateError if something still is, and what the source raises.
+        """
+        if _outline(source.header(self.address), self.address.part) != _outline(
+            self._header, self.address.part
+        ):
             raise StateError("it differs between the nodes")
         if not self._described:
             with source.read(self.address, self._size, len(self._text)) as fill:
@@ -273,15 +361,22 @@ class _PartInFile:
             if not self._describe(self._text):
                 raise StateError("the description from another node does not match its checksum")
             self._file.write(self._text, self._description.start)
-        for _, run in groupby(enumerate(sorted(self._missing)), lambda pair: pair[1] - pair[0] * BLOCK):
+        for _, run in groupby(
+            enumerate(sorted(self._missing)), lambda pair: pair[1] - pair[0] * BLOCK
+        ):
             self._take_blocks(source, [at for _, at in run])
         if self._missing:
             raise StateError("the data from another node does not match its checksum")
 
     def _take_blocks(self, source: SnapshotSource, starts: list[int]) -> None:
-        """An inherited image has its pages already, so it takes the bytes directly. That saves a fifth of a transfer's CPU time."""
+        """An inherited image has its pages already, so it takes the bytes directly.
+
+        That saves a fifth of a transfer's CPU time.
+        """
         size = min(starts[-1] + BLOCK, self._size) - starts[0]
-        in_place = self._file.map_blocks(self._image.start + starts[0], size) if self._inherited else None
+        in_place = (
+            self._file.map_blocks(self._image.start + starts[0], size) if self._inherited else None
+        )
         with source.read(self.address, starts[0], size) as fill:
             for at in starts:
                 block = next(in_place) if in_place else self._buffer[: self._size - at]
@@ -302,12 +397,19 @@ class _PartInFile:
 
     def _is_unchanged(self, at: int) -> bool:
         checksum = slice(at // BLOCK * SUM, (at // BLOCK + 1) * SUM)
-        return self._inherited[checksum] == self._text[checksum] and (random.random() >= RECHECKED or self._has_block(at))
+        return self._inherited[checksum] == self._text[checksum] and (
+            random.random() >= RECHECKED or self._has_block(at)
+        )
 
     def _has_block(self, at: int) -> bool:
         block = self._buffer[: self._size - at]
-        return len(self._file.read(block, self._image.start + at)) == len(block) and matches_checksums(block, self._text, at)
+        return len(self._file.read(block, self._image.start + at)) == len(
+            block
+        ) and matches_checksums(block, self._text, at)
 
 
 def _outline(header: SlotHeader, part: SectionKind) -> tuple[int, ...]:
-    return (header.checksum(part), *(section.stop - section.start for section in header.sections(part)))
+    return (
+        header.checksum(part),
+        *(section.stop - section.start for section in header.sections(part)),
+    )

@@ -1,7 +1,8 @@
-"""Receive the own state of the previous node's ranks after each of their snapshots. ``keepstep.snapshot.writing.neighbor`` sends it.
+"""Receive the own state of the previous node's ranks after each of their snapshots.
 
-We keep the newest messages in this process, and turn them into copies when ranks stop. They are verified when they are used.
-Each also has a backup in shared memory, for the attempt that follows if this process is killed.
+``keepstep.snapshot.writing.neighbor`` sends it. We keep the newest messages in this process, and
+turn them into copies when ranks stop. They are verified when they are used. Each also has a backup
+in shared memory, for the attempt that follows if this process is killed.
 """
 
 from __future__ import annotations
@@ -24,18 +25,36 @@ class SnapshotInbox:
     def __init__(self, shm: Path | None = None) -> None:
         self._shm = shm
         # By rank.
-        self._received: dict[int, deque[tuple[SlotHeader, bytes]]] = defaultdict(lambda: deque(maxlen=SLOTS))
+        self._received: dict[int, deque[tuple[SlotHeader, bytes]]] = defaultdict(
+            lambda: deque(maxlen=SLOTS)
+        )
         self._arrived_at: dict[int, float] = {}
 
     def newest(self, rank: int, generation: int) -> tuple[int, float]:
-        """Return the newest step that ``rank`` has sent in ``generation``, and the monotonic time of its arrival. Both are 0 if none."""
+        """Return the newest step that ``rank`` has sent in ``generation``, and the monotonic time
+        of its arrival.
+
+        Both are 0 if none.
+        """
         messages = self._received.get(rank)
         header = messages[-1][0] if messages else None
-        return (header.step, self._arrived_at[rank]) if header and header.generation == generation else (0, 0.0)
+        return (
+            (header.step, self._arrived_at[rank])
+            if header and header.generation == generation
+            else (0, 0.0)
+        )
 
     def take(self, generation: int) -> list[tuple[SlotHeader, bytes]]:
-        """Empty the inbox. Return (header, own arrays and description) of the newest snapshots of ``generation``."""
-        found = [message for messages in self._received.values() for message in messages if message[0].generation == generation]
+        """Empty the inbox.
+
+        Return (header, own arrays and description) of the newest snapshots of ``generation``.
+        """
+        found = [
+            message
+            for messages in self._received.values()
+            for message in messages
+            if message[0].generation == generation
+        ]
         self._received.clear()
         for path in _list_backups(self._shm) if self._shm else ():
             remove_own(path)
@@ -43,7 +62,11 @@ class SnapshotInbox:
 
     async def receive(self, reader: asyncio.StreamReader) -> None:
         """Read the stream of one rank to its end. Raises EOFError, OSError."""
-        while (header := parse_header(await reader.readexactly(PACKED_HEADER))) and header.sound and header.own_bytes <= MAX_BYTES:
+        while (
+            (header := parse_header(await reader.readexactly(PACKED_HEADER)))
+            and header.sound
+            and header.own_bytes <= MAX_BYTES
+        ):
             data = await reader.readexactly(header.own_bytes)
             self._received[header.rank].append((header, data))
             self._arrived_at[header.rank] = time.monotonic()

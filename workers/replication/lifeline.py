@@ -1,6 +1,8 @@
-"""A silent connection from a training node's agent to its copy holder. It shows when that agent's process has ended, and its ranks with it.
+"""A silent connection from a training node's agent to its copy holder.
 
-The agent sends a byte before it closes the connection. So only its kernel closes it in good order without one. A reset proves nothing.
+It shows when that agent's process has ended, and its ranks with it. The agent sends a byte before
+it closes the connection. So only its kernel closes it in good order without one. A reset proves
+nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ def open_lifeline(holder: PeerAddress, incarnation: str) -> threading.Event:
     ended = threading.Event()
 
     def hold() -> None:
-        with contextlib.suppress(ConnectionError), contextlib.closing(PeerChannel.open(holder)) as channel:
+        with (
+            contextlib.suppress(ConnectionError),
+            contextlib.closing(PeerChannel.open(holder)) as channel,
+        ):
             channel.send(LifelineRequest(incarnation))
             ended.wait()
             channel.send_bytes(b".")

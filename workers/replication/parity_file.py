@@ -1,8 +1,9 @@
 """Parity in shared memory: its format, and how agents list, write and drop it.
 
-A node has two files ``parity-<local rank>-<slot>`` for each local rank of its group: [4096-byte head][rows][checksums of the rows][own
-descriptions of the covered ranks]. A row is the XOR of one block of each covered rank. The head says what the file covers, so it can be
-used without knowing the group that wrote it. The writer clears the head first and writes it last.
+A node has two files ``parity-<local rank>-<slot>`` for each local rank of its group: [4096-byte
+head][rows][checksums of the rows][own descriptions of the covered ranks]. A row is the XOR of one
+block of each covered rank. The head says what the file covers, so it can be used without knowing
+the group that wrote it. The writer clears the head first and writes it last.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ HEAD = 4096
 
 @dataclass(frozen=True)
 class ParityHeader:
-    """``covered``: by stripe, the header of the covered rank; None if that node has no such rank. ``writes`` counts the file's uses."""
+    """``covered``: by stripe, the header of the covered rank; None if that node has no such rank.
+
+    ``writes`` counts the file's uses.
+    """
 
     step: int
     generation: int
@@ -47,7 +51,11 @@ class ParityHeader:
 
     @property
     def stripes(self) -> list[ParityStripe]:
-        return [ParityStripe(header, number, len(self.covered)) for number, header in enumerate(self.covered) if header is not None]
+        return [
+            ParityStripe(header, number, len(self.covered))
+            for number, header in enumerate(self.covered)
+            if header is not None
+        ]
 
     @property
     def rows(self) -> int:
@@ -59,7 +67,9 @@ class ParityHeader:
         return slice(row_offset(self.rows), row_offset(self.rows) + self.rows * SUM)
 
     def description(self, stripe: ParityStripe) -> slice:
-        start = self.sums.stop + sum(other.header.own_text for other in self.stripes if other.number < stripe.number)
+        start = self.sums.stop + sum(
+            other.header.own_text for other in self.stripes if other.number < stripe.number
+        )
         return slice(start, start + stripe.header.own_text)
 
     @property
@@ -82,7 +92,9 @@ def row_offset(row: int) -> int:
 def read_parity_header(file: int) -> ParityHeader | None:
     """Return None if the file is incomplete or its head is damaged."""
     data = os.pread(file, HEAD, 0)
-    head = _HEAD.validate_json(data[SUM:]) if xxhash.xxh3_64_digest(data[SUM:]) == data[:SUM] else None
+    head = (
+        _HEAD.validate_json(data[SUM:]) if xxhash.xxh3_64_digest(data[SUM:]) == data[:SUM] else None
+    )
     return head if head and head.end <= os.fstat(file).st_size else None
 
 
@@ -109,18 +121,27 @@ def list_held_parity(shm: Path) -> tuple[HeldParity, ...]:
     for _, _, head in iter_parity_files(shm):
         if head is not None:
             found[head.step, head.world_size].append(head.ranks)
-    return tuple(HeldParity(step, world_size, tuple(covers)) for (step, world_size), covers in sorted(found.items()))
+    return tuple(
+        HeldParity(step, world_size, tuple(covers))
+        for (step, world_size), covers in sorted(found.items())
+    )
 
 
 def drop_parity(shm: Path, keep: Callable[[ParityHeader], bool]) -> None:
-    """Remove the incomplete files, and those for which ``keep`` returns False. Call it while nothing is being protected."""
+    """Remove the incomplete files, and those for which ``keep`` returns False.
+
+    Call it while nothing is being protected.
+    """
     for path, _, head in iter_parity_files(shm):
         if head is None or not keep(head):
             path.unlink(missing_ok=True)
 
 
 class ParityFile:
-    """One file as its writer sees it. It stays mapped, because a page fault costs more than the bytes of its page."""
+    """One file as its writer sees it.
+
+    It stays mapped, because a page fault costs more than the bytes of its page.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -136,9 +157,16 @@ class ParityFile:
         return os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
 
     def reserve(self, file: int, size: int) -> None:
-        """Map ``size`` bytes of the open file, and free what it has far beyond that. Raises OSError if space runs out."""
+        """Map ``size`` bytes of the open file, and free what it has far beyond that.
+
+        Raises OSError if space runs out.
+        """
         status = os.fstat(file)
-        capacity = status.st_size if size <= status.st_size <= padded_size(size) + SPARE else padded_size(size)
+        capacity = (
+            status.st_size
+            if size <= status.st_size <= padded_size(size) + SPARE
+            else padded_size(size)
+        )
         if capacity > status.st_size:
             _check_free_bytes(self.path.parent, capacity - status.st_size)
             os.posix_fallocate(file, 0, capacity)
@@ -152,5 +180,11 @@ class ParityFile:
 def _check_free_bytes(shm: Path, size: int) -> None:
     free = reclaim_memory(shm, size * MARGIN)
     if free < size * MARGIN:
-        sizes = f"parity needs {size * MARGIN / 2**20:,.0f} MiB more for a rank, but only {free / 2**20:,.0f} MiB are free"
-        raise OSError(errno.ENOSPC, f"{sizes}. Enlarge shared memory ({shm.parent}) or the memory limit, or use more nodes")
+        sizes = (
+            f"parity needs {size * MARGIN / 2**20:,.0f} MiB more for a rank, "
+            f"but only {free / 2**20:,.0f} MiB are free"
+        )
+        raise OSError(
+            errno.ENOSPC,
+            f"{sizes}. Enlarge shared memory ({shm.parent}) or the memory limit, or use more nodes",
+        )

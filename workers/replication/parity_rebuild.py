@@ -1,8 +1,9 @@
 """Rebuild a rank's own part from the parity of its group.
 
-Each holder of parity rebuilds one stripe: it XORs its rows with the blocks of the other covered ranks, and forwards the result. So the node
-that needs the state receives it only once, from all holders at once. Holders need only their files. As with every source, the reader
-verifies the bytes against the rank's own checksums.
+Each holder of parity rebuilds one stripe: it XORs its rows with the blocks of the other covered
+ranks, and forwards the result. So the node that needs the state receives it only once, from all
+holders at once. Holders need only their files. As with every source, the reader verifies the bytes
+against the rank's own checksums.
 """
 
 from __future__ import annotations
@@ -18,7 +19,12 @@ from keepstep.snapshot.formats.blocks import BLOCK
 from keepstep.snapshot.formats.slots import SectionKind, SlotHeader
 from keepstep.state.tree import StateError
 from workers.replication.channel import PeerChannel
-from workers.replication.parity_file import ParityHeader, iter_parity_files, read_description, row_offset
+from workers.replication.parity_file import (
+    ParityHeader,
+    iter_parity_files,
+    read_description,
+    row_offset,
+)
 from workers.replication.peer_server import PeerServer
 from workers.replication.sources import BufferFiller, SectionAddress, SnapshotFound, list_extents
 from workers.replication.stripes import ParityStripe, ReadRows, xor_into
@@ -26,16 +32,22 @@ from workers.replication.stripes import ParityStripe, ReadRows, xor_into
 
 @dataclass(frozen=True)
 class ReadDescription:
-    """A request for a covered rank's own description. The answer is ``SnapshotFound``, then the bytes."""
+    """A request for a covered rank's own description.
+
+    The answer is ``SnapshotFound``, then the bytes.
+    """
 
     address: SectionAddress
 
 
 @dataclass(frozen=True)
 class RebuildStripe:
-    """A request for the bytes of a stripe between ``start`` and ``stop`` of the image. The answer is ``SnapshotFound``, then the bytes.
+    """A request for the bytes of a stripe between ``start`` and ``stop`` of the image.
 
-    ``others``: where the own parts of the other covered ranks are, by rank."""
+    The answer is ``SnapshotFound``, then the bytes.
+
+    ``others``: where the own parts of the other covered ranks are, by rank.
+    """
 
     stripe: ParityStripe
     start: int
@@ -45,7 +57,10 @@ class RebuildStripe:
 
 @dataclass(frozen=True)
 class ParitySource:
-    """The own part of one rank. ``holders``: the nodes with its parity, by stripe. ``others``: as in ``RebuildStripe``."""
+    """The own part of one rank.
+
+    ``holders``: the nodes with its parity, by stripe. ``others``: as in ``RebuildStripe``.
+    """
 
     holders: tuple[PeerAddress, ...]
     others: Mapping[int, PeerAddress]
@@ -67,9 +82,20 @@ class ParitySource:
         at = start
         image = header.own_arrays
         with contextlib.ExitStack() as stack:
-            channels = [stack.enter_context(contextlib.closing(PeerChannel.open(holder))) for holder in self.holders if start < image]
+            channels = [
+                stack.enter_context(contextlib.closing(PeerChannel.open(holder)))
+                for holder in self.holders
+                if start < image
+            ]
             for number, channel in enumerate(channels):
-                channel.send(RebuildStripe(ParityStripe(header, number, len(channels)), start, min(start + size, image), self.others))
+                channel.send(
+                    RebuildStripe(
+                        ParityStripe(header, number, len(channels)),
+                        start,
+                        min(start + size, image),
+                        self.others,
+                    )
+                )
             for channel in channels:
                 channel.receive(SnapshotFound)
 
@@ -100,7 +126,9 @@ def serve_parity(port: PeerServer, shm: Path) -> None:
         with _open_covering_file(shm, request.address) as (file, head, stripe):
             description = read_description(file, head, stripe)
             if description is None:
-                raise StateError(f"the parity of rank {stripe.header.rank} at step {head.step} is damaged")
+                raise StateError(
+                    f"the parity of rank {stripe.header.rank} at step {head.step} is damaged"
+                )
             channel.send(SnapshotFound(stripe.header))
             channel.send_bytes(description)
 
@@ -108,11 +136,20 @@ def serve_parity(port: PeerServer, shm: Path) -> None:
         lost = request.stripe
 
         def fits(head: ParityHeader) -> bool:
-            return lost in head.stripes and all(stripe == lost or stripe.header.rank in request.others for stripe in head.stripes)
+            return lost in head.stripes and all(
+                stripe == lost or stripe.header.rank in request.others for stripe in head.stripes
+            )
 
-        with _open_covering_file(shm, lost.address, fits) as (file, head, _), contextlib.ExitStack() as stack:
+        with (
+            _open_covering_file(shm, lost.address, fits) as (file, head, _),
+            contextlib.ExitStack() as stack,
+        ):
             spans = _spans(lost, request.start, request.stop)
-            others = {s: stack.enter_context(_rows_of(s, list(spans), request.others[s.header.rank])) for s in head.stripes if s != lost}
+            others = {
+                s: stack.enter_context(_rows_of(s, list(spans), request.others[s.header.rank]))
+                for s in head.stripes
+                if s != lost
+            }
             channel.send(SnapshotFound(lost.header))
             _forward(file, spans, others, channel)
 
@@ -126,15 +163,27 @@ def _open_covering_file(
 ) -> Iterator[tuple[int, ParityHeader, ParityStripe]]:
     """Yield the open file that covers a part, its head, and the part's stripe."""
     for _, file, head in iter_parity_files(shm):
-        if head and fits(head) and (stripe := next((s for s in head.stripes if s.address == address), None)):
+        if (
+            head
+            and fits(head)
+            and (stripe := next((s for s in head.stripes if s.address == address), None))
+        ):
             yield file, head, stripe
             return
-    raise StateError(f"this node has no parity for the {address.part} part of rank {address.rank} at step {address.step}")
+    raise StateError(
+        f"this node has no parity for the {address.part} part of rank {address.rank} at step "
+        f"{address.step}"
+    )
 
 
 def _spans(stripe: ParityStripe, start: int, stop: int) -> dict[int, range]:
     """Return by row which bytes of its block lie between ``start`` and ``stop`` of the image."""
-    spans = {row: range(max(0, start - stripe.start(row)), min(stripe.size(row), stop - stripe.start(row))) for row in range(stripe.rows)}
+    spans = {
+        row: range(
+            max(0, start - stripe.start(row)), min(stripe.size(row), stop - stripe.start(row))
+        )
+        for row in range(stripe.rows)
+    }
     return {row: span for row, span in spans.items() if span}
 
 
@@ -145,15 +194,27 @@ def _rows_of(stripe: ParityStripe, rows: list[int], node: PeerAddress) -> Iterat
     with contextlib.closing(PeerChannel.open(node)) as channel:
         channel.send(ReadRows(stripe, rows, urgent=True))
         if channel.receive(SnapshotFound).header.own_xxh3 != header.own_xxh3:
-            raise StateError(f"the snapshot of rank {header.rank} at step {header.step} is not the one that parity covers")
+            raise StateError(
+                f"the snapshot of rank {header.rank} at step {header.step} is not the one that "
+                "parity covers"
+            )
         yield channel
 
 
-def _forward(file: int, spans: Mapping[int, range], others: Mapping[ParityStripe, PeerChannel], channel: PeerChannel) -> None:
+def _forward(
+    file: int,
+    spans: Mapping[int, range],
+    others: Mapping[ParityStripe, PeerChannel],
+    channel: PeerChannel,
+) -> None:
     total = memoryview(bytearray(BLOCK))
     scratch = memoryview(bytearray(BLOCK))
     for row, span in spans.items():
-        blocks = [(source, scratch[:size]) for stripe, source in others.items() if (size := stripe.size(row))]
+        blocks = [
+            (source, scratch[:size])
+            for stripe, source in others.items()
+            if (size := stripe.size(row))
+        ]
         if not blocks:
             channel.send_file(file, row_offset(row) + span.start, len(span))
             continue

@@ -1,4 +1,5 @@
-"""The one port on which an agent listens for the job's other nodes: for their ranks' streams, their agents' requests, and link probes.
+"""The one port on which an agent listens for the job's other nodes: for their ranks' streams, their
+agents' requests, and link probes.
 
 A caller gets a thread only after it has proved that it belongs to the job.
 """
@@ -14,7 +15,15 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from keepstep.protocol.peer_address import PeerAddress, address_family
-from keepstep.snapshot.writing.handshake import CALLER_ROLES, LISTENER_ROLE, NONCE, PROOF, RANK_GREETING, TOKEN_DIGITS, sign_nonces
+from keepstep.snapshot.writing.handshake import (
+    CALLER_ROLES,
+    LISTENER_ROLE,
+    NONCE,
+    PROOF,
+    RANK_GREETING,
+    TOKEN_DIGITS,
+    sign_nonces,
+)
 from keepstep.state.tree import StateError
 from workers.replication.channel import PeerChannel
 from workers.system.background import run_in_thread
@@ -30,17 +39,26 @@ T = TypeVar("T")
 class PeerServer:
     """Listens on a free port of ``host``. ``stream`` reads what a rank sends. Raises OSError."""
 
-    def __init__(self, host: str, stream: Callable[[asyncio.StreamReader], Awaitable[None]]) -> None:
-        self._listener = socket.create_server((host, 0), family=address_family(host), backlog=BACKLOG)
+    def __init__(
+        self, host: str, stream: Callable[[asyncio.StreamReader], Awaitable[None]]
+    ) -> None:
+        self._listener = socket.create_server(
+            (host, 0), family=address_family(host), backlog=BACKLOG
+        )
         self._listener.setblocking(False)
-        self.address = PeerAddress(host, self._listener.getsockname()[1], secrets.token_hex(TOKEN_DIGITS // 2))
+        self.address = PeerAddress(
+            host, self._listener.getsockname()[1], secrets.token_hex(TOKEN_DIGITS // 2)
+        )
         self._stream = stream
         self._handlers: dict[type[Any], Callable[[Any, PeerChannel], None]] = {}
         self._callers: set[asyncio.Task[None]] = set()
         self._strangers: dict[socket.socket, None] = {}  # oldest first
 
     def handle(self, kind: type[T], handler: Callable[[T, PeerChannel], None]) -> None:
-        """Answer the requests of a dataclass ``kind``, in a thread. Until it has sent anything, a handler may raise StateError."""
+        """Answer the requests of a dataclass ``kind``, in a thread.
+
+        Until it has sent anything, a handler may raise StateError.
+        """
         self._handlers[kind] = handler
 
     async def serve(self) -> None:
@@ -99,15 +117,24 @@ class PeerServer:
 
 
 async def _challenge_caller(connection: socket.socket, token: str) -> bytes:
-    """Do the listener's half of the handshake, and return the caller's greeting. Raises EOFError, OSError."""
+    """Do the listener's half of the handshake, and return the caller's greeting.
+
+    Raises EOFError, OSError.
+    """
     greeting = await _read(connection, len(RANK_GREETING))
     if greeting in CALLER_ROLES:
         ours = secrets.token_bytes(NONCE)
         nonces = await _read(connection, NONCE) + ours
-        await asyncio.get_running_loop().sock_sendall(connection, ours + sign_nonces(token, LISTENER_ROLE, nonces))
-        if hmac.compare_digest(await _read(connection, PROOF), sign_nonces(token, CALLER_ROLES[greeting], nonces)):
+        await asyncio.get_running_loop().sock_sendall(
+            connection, ours + sign_nonces(token, LISTENER_ROLE, nonces)
+        )
+        if hmac.compare_digest(
+            await _read(connection, PROOF), sign_nonces(token, CALLER_ROLES[greeting], nonces)
+        ):
             return greeting
-    elif hmac.compare_digest(greeting + await _read(connection, len(token) - len(greeting)), token.encode()):
+    elif hmac.compare_digest(
+        greeting + await _read(connection, len(token) - len(greeting)), token.encode()
+    ):
         return RANK_GREETING  # a rank of release 0.2. Refusing it would not hide the token again
     raise PermissionError("the caller does not belong to this job")
 

@@ -1,4 +1,7 @@
-"""Digests what the sketches have sampled of each rank's replica. So ordinary snapshots can be compared, at no cost to training."""
+"""Digests what the sketches have sampled of each rank's replica.
+
+So ordinary snapshots can be compared, at no cost to training.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +10,25 @@ import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from keepstep.protocol.replicas import EARLY_STEPS, ArrayDigests, DigestOccasion, RankDigests, ReplicaDigest, digest_bytes, group_ranks
+from keepstep.protocol.replicas import (
+    EARLY_STEPS,
+    ArrayDigests,
+    DigestOccasion,
+    RankDigests,
+    ReplicaDigest,
+    digest_bytes,
+    group_ranks,
+)
 from keepstep.protocol.sanitizing import sanitize
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.formats.slots import SLOTS, copy_path, map_slot, read_header, slot_path, view_slot
+from keepstep.snapshot.formats.slots import (
+    SLOTS,
+    copy_path,
+    map_slot,
+    read_header,
+    slot_path,
+    view_slot,
+)
 from keepstep.state.tree import StateError
 from keepstep.verification.sketch import split_sample
 
@@ -28,14 +46,27 @@ class ReplicaSamples:
             with contextlib.suppress(OSError, StateError, ValueError, TypeError, RecursionError):
                 for (generation, step), arrays in dict(_digest_samples(shm, rank)).items():
                     self.arrays[rank, step] = arrays
-                    value, paths = (digest_bytes(json.dumps(each).encode()) for each in (arrays, list(arrays)))
-                    occasion = DigestOccasion.FIRST_STEPS if step <= EARLY_STEPS[0] else DigestOccasion.TRAINING
-                    found.append((ReplicaDigest(generation, step, value, occasion, fingerprinted=paths), rank))
+                    value, paths = (
+                        digest_bytes(json.dumps(each).encode()) for each in (arrays, list(arrays))
+                    )
+                    occasion = (
+                        DigestOccasion.FIRST_STEPS
+                        if step <= EARLY_STEPS[0]
+                        else DigestOccasion.TRAINING
+                    )
+                    found.append(
+                        (
+                            ReplicaDigest(generation, step, value, occasion, fingerprinted=paths),
+                            rank,
+                        )
+                    )
         self.digests: RankDigests = group_ranks(found)
 
 
 def _digest_samples(shm: Path, rank: int) -> Iterator[tuple[tuple[int, int], ArrayDigests]]:
-    """Yield (generation, step) of snapshots, each with the sampled arrays that it stores once for all ranks."""
+    """Yield (generation, step) of snapshots, each with the sampled arrays that it stores once for
+    all ranks.
+    """
     for sketch in read_sketches(shm, rank).values():
         rest = sketch.body
         header = sketch.header
@@ -43,17 +74,32 @@ def _digest_samples(shm: Path, rank: int) -> Iterator[tuple[tuple[int, int], Arr
             rows, rest = split_sample(rest)
             description = _describe_shared(shm, rank, header.generation, step)
             # Parsing is too slow.
-            shared = (row for row in rows[:MAX_ROWS] if json.dumps(f"shared/{row[0]}").encode() in description)
+            shared = (
+                row
+                for row in rows[:MAX_ROWS]
+                if json.dumps(f"shared/{row[0]}").encode() in description
+            )
             arrays = {path: digest_bytes(values) for path, *_, values in shared}
             if arrays:
                 yield (header.generation, step), sanitize(ArrayDigests, arrays, "the sketch")[0]
 
 
 def _describe_shared(shm: Path, rank: int, generation: int, step: int) -> bytes:
-    """Return the JSON that lists a snapshot's shared arrays. Empty if the snapshot is missing or the job has one rank."""
-    for path in (*(slot_path(shm, rank, slot) for slot in range(SLOTS)), copy_path(shm, rank, step)):
+    """Return the JSON that lists a snapshot's shared arrays.
+
+    Empty if the snapshot is missing or the job has one rank.
+    """
+    for path in (
+        *(slot_path(shm, rank, slot) for slot in range(SLOTS)),
+        copy_path(shm, rank, step),
+    ):
         header = read_header(path)
-        if header and header.complete and header.world_size > 1 and (header.generation, header.step) == (generation, step):
+        if (
+            header
+            and header.complete
+            and header.world_size > 1
+            and (header.generation, header.step) == (generation, step)
+        ):
             with map_slot(path, header) as data:
                 return bytes(view_slot(header, data).shared.text)
     return b""

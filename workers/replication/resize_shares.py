@@ -1,8 +1,10 @@
-"""After a resize, each node keeps a share of the old ranks' state, and new ranks read only the pieces that they need.
+"""After a resize, each node keeps a share of the old ranks' state, and new ranks read only the
+pieces that they need.
 
     rank --Unix socket--> its agent's Relay --port--> the node that keeps the old rank
 
-That node verifies the blocks of each piece before it sends it. The relay holds one piece at a time, and the summaries of all old ranks.
+That node verifies the blocks of each piece before it sends it. The relay holds one piece at a time,
+and the summaries of all old ranks.
 """
 
 from __future__ import annotations
@@ -55,7 +57,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class ReshardCopies:
-    """The copies of ``world_size`` old ranks in a folder of shared memory. As a request, its answer is ``HeldRanks``."""
+    """The copies of ``world_size`` old ranks in a folder of shared memory.
+
+    As a request, its answer is ``HeldRanks``.
+    """
 
     folder: Annotated[str, StringConstraints(pattern=r"^\w[^/]*$")]
     world_size: int
@@ -92,7 +97,9 @@ def serve_pieces(port: PeerServer, shm: Path) -> None:
     port.handle(ReadPieces, answer)
 
 
-def _read_verified_pieces(files: dict[int, tuple[Path, SlotHeader]], pieces: Sequence[PieceRange]) -> Iterator[bytes | memoryview]:
+def _read_verified_pieces(
+    files: dict[int, tuple[Path, SlotHeader]], pieces: Sequence[PieceRange]
+) -> Iterator[bytes | memoryview]:
     for rank, its_pieces in groupby(pieces, lambda piece: piece[0]):
         if rank not in files:
             raise StateError(f"the copy of rank {rank} is gone")
@@ -124,7 +131,10 @@ def _summary(path: Path, header: SlotHeader) -> bytes:
 
 
 class _OldRankCopy:
-    """The own part of an old rank. It verifies each block at its first use. Raises StateError and OSError."""
+    """The own part of an old rank.
+
+    It verifies each block at its first use. Raises StateError and OSError.
+    """
 
     def __init__(self, path: Path, header: SlotHeader) -> None:
         with map_slot(path, header) as data:
@@ -178,7 +188,9 @@ class PieceRelay:
         with self._listener:
             while not self._closed.is_set():
                 try:
-                    threading.Thread(target=self._answer, args=(self._listener.accept()[0],), daemon=True).start()
+                    threading.Thread(
+                        target=self._answer, args=(self._listener.accept()[0],), daemon=True
+                    ).start()
                 except OSError:  # closed, or too many open files
                     self._closed.wait(RETRY_S)
 
@@ -186,28 +198,43 @@ class PieceRelay:
         with rank, rank.makefile("rb") as stream, contextlib.suppress(OSError, ValueError):
             folder, pieces = json.loads(stream.readline())
             try:
-                for frame in self._frames(ReshardCopies(folder, self._world_size), [tuple(piece) for piece in pieces]):
+                for frame in self._frames(
+                    ReshardCopies(folder, self._world_size), [tuple(piece) for piece in pieces]
+                ):
                     rank.sendall(frame, socket.MSG_NOSIGNAL)
             except StateError as error:
                 rank.sendall(_error_frame(error), socket.MSG_NOSIGNAL)
 
-    def _frames(self, kept: ReshardCopies, pieces: Sequence[PieceRange]) -> Iterator[bytes | memoryview]:
+    def _frames(
+        self, kept: ReshardCopies, pieces: Sequence[PieceRange]
+    ) -> Iterator[bytes | memoryview]:
         with self._lock:
             if kept not in self._homes:
-                found = ((holder, each) for holder in self._holders for each in self._patiently(partial(_summaries, kept), holder))
+                found = (
+                    (holder, each)
+                    for holder in self._holders
+                    for each in self._patiently(partial(_summaries, kept), holder)
+                )
                 self._homes[kept] = {rank: (holder, frame) for holder, (rank, frame) in found}
         homes = self._homes[kept]
         missing = [rank for rank, *_ in pieces if rank not in homes]
         if missing:
             raise StateError(f"no node has the state of rank {missing[0]}")
-        for holder, run in groupby(pieces, lambda piece: None if piece[1:] == SUMMARY else homes[piece[0]][0]):
+        for holder, run in groupby(
+            pieces, lambda piece: None if piece[1:] == SUMMARY else homes[piece[0]][0]
+        ):
             if holder is None:
                 yield b"".join(homes[rank][1] for rank, *_ in run)
             else:
                 yield from self._patiently(partial(_take, kept, list(run)[::-1]), holder)
 
-    def _patiently(self, ask: Callable[[PeerChannel], Iterator[T]], holder: PeerAddress) -> Iterator[T]:
-        """Ask again while the holder is unreachable. If its node is lost, the ranks should end for that reason, and not take the blame."""
+    def _patiently(
+        self, ask: Callable[[PeerChannel], Iterator[T]], holder: PeerAddress
+    ) -> Iterator[T]:
+        """Ask again while the holder is unreachable.
+
+        If its node is lost, the ranks should end for that reason, and not take the blame.
+        """
         until = None
         while True:
             try:
@@ -217,17 +244,25 @@ class PieceRelay:
             except ConnectionError as error:
                 until = until or time.monotonic() + UNREACHABLE_S
                 if time.monotonic() > until or self._closed.wait(RETRY_S):
-                    raise StateError(f"the node at {holder.host} cannot be reached: {error}") from error
+                    raise StateError(
+                        f"the node at {holder.host} cannot be reached: {error}"
+                    ) from error
 
 
 def _summaries(kept: ReshardCopies, channel: PeerChannel) -> Iterator[tuple[int, bytes]]:
     """Yield each old rank that a node keeps, with the frame of its summary."""
     channel.send(kept)
     ranks = channel.receive(HeldRanks).ranks
-    yield from zip(ranks, map(bytes, _take(kept, [(rank, *SUMMARY) for rank in reversed(ranks)], channel)), strict=True)
+    yield from zip(
+        ranks,
+        map(bytes, _take(kept, [(rank, *SUMMARY) for rank in reversed(ranks)], channel)),
+        strict=True,
+    )
 
 
-def _take(kept: ReshardCopies, left: list[PieceRange], channel: PeerChannel) -> Iterator[memoryview]:
+def _take(
+    kept: ReshardCopies, left: list[PieceRange], channel: PeerChannel
+) -> Iterator[memoryview]:
     """Yield the frame of each piece in ``left``, from its end on, and remove that piece."""
     channel.send(ReadPieces(kept, tuple(reversed(left))))
     buffer = memoryview(bytearray(FRAME.size))

@@ -1,12 +1,16 @@
 """PURE: the rules of the rounds in which the agents of a job settle its safe step.
 ``keepstep.snapshot.writing.slot_rule`` has those of a rank.
 
-The root sends a ``RoundRequest`` down the tree, and gets one ``RoundResponse`` for all nodes. So it decides only while every node is alive.
+The root sends a ``RoundRequest`` down the tree, and gets one ``RoundResponse`` for all nodes. So it
+decides only while every node is alive.
 
-    collect: wait until each rank has a pending step    -> no step in common: raise ``next``, and collect again
-    protect: wait until each node has parity of it      -> the step is safe; if it is damaged, collect again
+    collect: wait until each rank has a pending step
+             -> no step in common: raise ``next``, and collect again
+    protect: wait until each node has parity of it
+             -> the step is safe; if it is damaged, collect again
 
-If parity keeps failing or takes too long, steps become safe without it for a while. A lost rank then stays cheap, and a lost node does not.
+If parity keeps failing or takes too long, steps become safe without it for a while. A lost rank
+then stays cheap, and a lost node does not.
 """
 
 from __future__ import annotations
@@ -41,7 +45,10 @@ def children_of(position: int, nodes: int) -> range:
 
 @dataclass(frozen=True)
 class RoundRequest:
-    """What the root wants. A node acts on the one with the highest ``number``, and may get it many times."""
+    """What the root wants.
+
+    A node acts on the one with the highest ``number``, and may get it many times.
+    """
 
     generation: int
     number: int
@@ -68,19 +75,32 @@ class RoundResponse:
 
 
 def oldest_usable_step(before: RoundVerdict | None, verdict: RoundVerdict, progress: int) -> int:
-    """Return the oldest pending step that a node may report. ``progress``: of its ranks, just after it gave them ``verdict``.
+    """Return the oldest pending step that a node may report.
 
-    Under the verdict ``before``, a rank may just have decided to overwrite an older one, which was not its pending step then."""
+    ``progress``: of its ranks, just after it gave them ``verdict``. Under the verdict ``before``, a
+    rank may just have decided to overwrite an older one, which was not its pending step then.
+    """
     return progress if before and before.first_pending < verdict.first_pending else 0
 
 
-def collect_steps(ranks: Iterable[Sequence[SlotHeader]], verdict: RoundVerdict, oldest: int) -> RoundResponse:
-    """Return a node's answer while the root collects. ``ranks``: the headers of each rank's slots."""
+def collect_steps(
+    ranks: Iterable[Sequence[SlotHeader]], verdict: RoundVerdict, oldest: int
+) -> RoundResponse:
+    """Return a node's answer while the root collects.
+
+    ``ranks``: the headers of each rank's slots.
+    """
     answers = []
     for headers in ranks:
-        restored = {h.step for h in headers if h.complete and h.large and h.step == verdict.next == verdict.safe}
+        restored = {
+            h.step
+            for h in headers
+            if h.complete and h.large and h.step == verdict.next == verdict.safe
+        }
         steps = restored | {step for step in (pending_step(headers, verdict),) if step}
-        answers.append(RoundResponse(not steps, frozenset(step for step in steps if step >= oldest)))
+        answers.append(
+            RoundResponse(not steps, frozenset(step for step in steps if step >= oldest))
+        )
     return merge_responses(answers)
 
 
@@ -108,7 +128,9 @@ class RoundState:
 
     @classmethod
     def first(cls, generation: int, restored: int) -> RoundState:
-        """The first round may pick the restored step itself, because a new node lacks its parity."""
+        """The first round may pick the restored step itself, because a new node lacks its
+        parity.
+        """
         return cls(RoundRequest(generation, 1, RoundVerdict(restored, restored, max(1, restored))))
 
 
@@ -121,12 +143,16 @@ def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundSt
     if answer.waiting:
         return root
     if answer.steps:
-        root = _with_next_request(replace(root, since=now), verdict=replace(verdict, agreed=max(answer.steps)), attempt=1)
+        root = _with_next_request(
+            replace(root, since=now), verdict=replace(verdict, agreed=max(answer.steps)), attempt=1
+        )
         return root if now >= root.retry_at else _mark_safe(root, answer, protected=False)
     if verdict.next == verdict.safe:  # some node lacks the restored step
         return _with_next_request(root, verdict=replace(verdict, next=verdict.safe + 1))
     root = replace(root, misses=min(MAX_MISSES, root.misses + 1))
-    return _with_next_request(root, verdict=replace(verdict, next=_choose_future_step(root, answer)))
+    return _with_next_request(
+        root, verdict=replace(verdict, next=_choose_future_step(root, answer))
+    )
 
 
 def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
@@ -136,28 +162,46 @@ def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> R
         return root
     if not answer.waiting and root.call.attempt < TRIES:
         return _with_next_request(root, attempt=root.call.attempt + 1)
-    problem = answer.problem or f"the parity of one step took more than {PATIENCE_S:.0f} s. Check the network between the nodes"
+    problem = answer.problem or (
+        f"the parity of one step took more than {PATIENCE_S:.0f} s. "
+        "Check the network between the nodes"
+    )
     verdict = root.call.verdict
     # Only once: a bad slot would freeze the safe step.
     if answer.damaged and root.problem is None and verdict.agreed > verdict.safe:
         return _with_next_request(
-            replace(root, problem=problem), verdict=RoundVerdict(verdict.safe, verdict.safe, _choose_future_step(root, answer)), attempt=0
+            replace(root, problem=problem),
+            verdict=RoundVerdict(verdict.safe, verdict.safe, _choose_future_step(root, answer)),
+            attempt=0,
         )
     pause_s = 0.0 if answer.damaged else min(RETRY_MAX_S, max(RETRY_S, 2 * root.pause_s))
-    return _mark_safe(replace(root, problem=problem, pause_s=pause_s, retry_at=now + pause_s), answer, protected=False)
+    return _mark_safe(
+        replace(root, problem=problem, pause_s=pause_s, retry_at=now + pause_s),
+        answer,
+        protected=False,
+    )
 
 
 def _mark_safe(root: RoundState, answer: RoundResponse, protected: bool) -> RoundState:
     step = root.call.verdict.agreed
     is_restored = root.call.verdict.agreed == root.call.verdict.safe
     root = replace(root, misses=max(0.0, root.misses - FORGIVEN))
-    verdict = RoundVerdict(step, step, step + 1 if is_restored else _choose_future_step(root, answer))
+    verdict = RoundVerdict(
+        step, step, step + 1 if is_restored else _choose_future_step(root, answer)
+    )
     return _with_next_request(root, verdict=verdict, attempt=0, protected=step if protected else 0)
 
 
 def _choose_future_step(root: RoundState, answer: RoundResponse) -> int:
-    """Return a step that no rank finishes before it sees the verdict. The margin doubles with each miss after the first."""
-    return max(answer.progress, root.call.verdict.next, root.call.verdict.agreed) + 1 + int(2**root.misses / 4)
+    """Return a step that no rank finishes before it sees the verdict.
+
+    The margin doubles with each miss after the first.
+    """
+    return (
+        max(answer.progress, root.call.verdict.next, root.call.verdict.agreed)
+        + 1
+        + int(2**root.misses / 4)
+    )
 
 
 def _with_next_request(root: RoundState, **changes: Any) -> RoundState:

@@ -1,7 +1,8 @@
 """One agent's part in the rounds of a generation: threads and connections around ``round_rules``.
 
-Nothing happens until a rank rings with a large snapshot. That news climbs the tree, and the root then keeps one call open. A node holds its
-answer back until it has something to say, so a round costs a few messages, and no node polls.
+Nothing happens until a rank rings with a large snapshot. That news climbs the tree, and the root
+then keeps one call open. A node holds its answer back until it has something to say, so a round
+costs a few messages, and no node polls.
 """
 
 from __future__ import annotations
@@ -43,8 +44,14 @@ RETRY_PARITY_S = 1.0
 STUCK_S = 60.0  # without an answer of all nodes, before we warn
 NO_RING = b"?"  # wakes the thread that reads a removed bell
 
-UNPROTECTED = "Parity does not protect the newest steps, so losing a node may cost all steps since the last checkpoint. The reason: {}"
-STUCK = "No step has become safe for {:.0f} s, so a failure costs more steps than usual. An agent does not answer: {}"
+UNPROTECTED = (
+    "Parity does not protect the newest steps, so losing a node may cost all steps since the "
+    "last checkpoint. The reason: {}"
+)
+STUCK = (
+    "No step has become safe for {:.0f} s, so a failure costs more steps than usual. "
+    "An agent does not answer: {}"
+)
 
 
 @dataclass(frozen=True)
@@ -56,7 +63,10 @@ class BeginRounds:
 
 @dataclass(frozen=True)
 class RoundPosition:
-    """A node's place in the rounds of one generation. ``restored``: the step from which that starts."""
+    """A node's place in the rounds of one generation.
+
+    ``restored``: the step from which that starts.
+    """
 
     generation: int
     restored: int
@@ -70,10 +80,17 @@ class RoundPosition:
 class RoundRunner:
     """Create it before the ranks restore. ``parity`` is None on a single node. Raises OSError.
 
-    Its threads call ``progress`` for the newest step that a rank of this node has finished, and ``warn`` with a message for the user."""
+    Its threads call ``progress`` for the newest step that a rank of this node has finished, and
+    ``warn`` with a message for the user.
+    """
 
     def __init__(
-        self, shm: Path, seat: RoundPosition, parity: ParityWriter | None, progress: Callable[[], int], warn: Callable[[str], None]
+        self,
+        shm: Path,
+        seat: RoundPosition,
+        parity: ParityWriter | None,
+        progress: Callable[[], int],
+        warn: Callable[[str], None],
     ) -> None:
         self._shm = shm
         self._seat = seat
@@ -113,7 +130,10 @@ class RoundRunner:
 
     @contextlib.contextmanager
     def holding(self) -> Iterator[int]:
-        """On a single node, yield the agreed step, and let no later one become safe meanwhile. So ranks keep it. 0: there is none."""
+        """On a single node, yield the agreed step, and let no later one become safe meanwhile.
+
+        So ranks keep it. 0: there is none.
+        """
         with self._news:
             self._held.append(step := self.call.verdict.agreed if self.call else 0)
         try:
@@ -134,7 +154,10 @@ class RoundRunner:
             if self.call:
                 self._files.publish(self.call.verdict)
             if not self._files.has_bell:
-                with closing_fd(self._files.install_bell()) as new, closing_fd(os.dup(self._bell)) as old:
+                with (
+                    closing_fd(self._files.install_bell()) as new,
+                    closing_fd(os.dup(self._bell)) as old,
+                ):
                     os.dup2(new, self._bell, inheritable=False)
                     os.write(old, NO_RING)
 
@@ -147,12 +170,17 @@ class RoundRunner:
                     return
                 self._news.notify_all()
             if rings != NO_RING:
-                running = running or start_thread(self._lead if self._seat.parent is None else self._ask_parent)
+                running = running or start_thread(
+                    self._lead if self._seat.parent is None else self._ask_parent
+                )
 
     def _ask_parent(self) -> None:
         assert self._seat.parent is not None
         while self.call is None and not self._ended.is_set():
-            with contextlib.suppress(ConnectionError), contextlib.closing(PeerChannel.open(self._seat.parent, SILENCE_S)) as channel:
+            with (
+                contextlib.suppress(ConnectionError),
+                contextlib.closing(PeerChannel.open(self._seat.parent, SILENCE_S)) as channel,
+            ):
                 channel.send(BeginRounds(self._seat.generation))
             self._ended.wait(HOLD_S / 4)
 
@@ -181,16 +209,29 @@ class RoundRunner:
                 self._warn(UNPROTECTED.format(root.problem))
 
     def answer(self, call: RoundRequest) -> RoundResponse:
-        """Act on ``call``, and return the answer of this node and all below it. Raises StateError if one of them gives none."""
+        """Act on ``call``, and return the answer of this node and all below it.
+
+        Raises StateError if one of them gives none.
+        """
         with self._answering:
-            if call.generation != self._seat.generation or (self.call and call.number < self.call.number):
-                raise StateError(f"call {call.number} of generation {call.generation} is out of date")
+            if call.generation != self._seat.generation or (
+                self.call and call.number < self.call.number
+            ):
+                raise StateError(
+                    f"call {call.number} of generation {call.generation} is out of date"
+                )
             try:
                 for child in self._seat.children:
                     if child not in self._channels:
                         self._channels[child] = PeerChannel.open(child, SILENCE_S)
                     self._channels[child].send(call)
-                answers = [self._own_answer(call), *(self._channels[child].receive(RoundResponse) for child in self._seat.children)]
+                answers = [
+                    self._own_answer(call),
+                    *(
+                        self._channels[child].receive(RoundResponse)
+                        for child in self._seat.children
+                    ),
+                ]
             except (OSError, StateError) as error:
                 while self._channels:
                     self._channels.popitem()[1].close()
@@ -201,7 +242,9 @@ class RoundRunner:
         if call != self.call:
             self._follow(call)
         with self._news:
-            self._news.wait_for(lambda: self._ended.is_set() or not self._look(call).waiting, HOLD_S)
+            self._news.wait_for(
+                lambda: self._ended.is_set() or not self._look(call).waiting, HOLD_S
+            )
             self._refuse_if_ended()
         return self._look(call)
 
@@ -214,11 +257,16 @@ class RoundRunner:
         with self._news:
             self._refuse_if_ended()
             self._files.publish(call.verdict)
-            self._oldest = oldest_usable_step(self.call.verdict if self.call else None, call.verdict, self._progress())
+            self._oldest = oldest_usable_step(
+                self.call.verdict if self.call else None, call.verdict, self._progress()
+            )
             if self._parity and not call.attempt:
                 self._protection = None
                 self._parity.keep(call.parity_steps)
-            elif self._parity and (self._protection is None or (self._protection.done() and self._protection.exception())):
+            elif self._parity and (
+                self._protection is None
+                or (self._protection.done() and self._protection.exception())
+            ):
                 self._protection = start_thread(self._protect, self._parity, call)
                 self._protection.add_done_callback(self._wake)
             self.call = call
@@ -231,9 +279,20 @@ class RoundRunner:
             parity.protect(call.verdict.agreed)
 
     def _check_room(self, step: int) -> None:
-        """Count both steps of parity before the first is written. We assume that the group's other nodes have as much state as this one."""
-        ours = [header for slots in self._headers() for header in slots if header.complete and header.step == step]
-        held = sum(file.stat().st_size for file in self._shm.glob(NodeFiles(self._shm).parity("*", "*").name))
+        """Count both steps of parity before the first is written.
+
+        We assume that the group's other nodes have as much state as this one.
+        """
+        ours = [
+            header
+            for slots in self._headers()
+            for header in slots
+            if header.complete and header.step == step
+        ]
+        held = sum(
+            file.stat().st_size
+            for file in self._shm.glob(NodeFiles(self._shm).parity("*", "*").name)
+        )
         more = 2 * sum(header.own_bytes for header in ours) // self._seat.stripes - held
         if more > held // 2:
             check_parity_capacity(self._shm, {header.rank: header.end for header in ours}, more)
@@ -246,16 +305,25 @@ class RoundRunner:
         if not call.attempt:
             return collect_steps(self._headers(), call.verdict, self._oldest)
         if self._parity is None:
-            return RoundResponse(waiting=0 < call.verdict.safe < call.verdict.agreed and call.verdict.safe in self._held)
+            return RoundResponse(
+                waiting=0 < call.verdict.safe < call.verdict.agreed
+                and call.verdict.safe in self._held
+            )
         protection = self._protection
         if protection is None or not protection.done():
             return RoundResponse(waiting=True)
         error = protection.exception()
-        return RoundResponse(problem=(str(error) or type(error).__name__) if error else None, damaged=isinstance(error, DamagedStripeError))
+        return RoundResponse(
+            problem=(str(error) or type(error).__name__) if error else None,
+            damaged=isinstance(error, DamagedStripeError),
+        )
 
     def _headers(self) -> list[list[SlotHeader]]:
         seat = self._seat
-        return [[h for *_, h in iter_headers(self._shm, [rank]) if h.world_size == seat.world_size] for rank in seat.ranks]
+        return [
+            [h for *_, h in iter_headers(self._shm, [rank]) if h.world_size == seat.world_size]
+            for rank in seat.ranks
+        ]
 
 
 def serve_rounds(port: PeerServer, current: Callable[[], RoundRunner | None]) -> None:

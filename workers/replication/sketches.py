@@ -1,4 +1,6 @@
-"""The sketches in a node's memory: list those that a restart can use, and hand them to the node that takes over a rank."""
+"""The sketches in a node's memory: list those that a restart can use, and hand them to the node
+that takes over a rank.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,13 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import MAX_FILE_BYTES, NodeFiles, read_rank_json
 from keepstep.protocol.peer_address import PeerAddress
-from keepstep.protocol.verification import DELIVERED_SLOT, SketchHeader, parse_sketch, read_sketches, write_sketch
+from keepstep.protocol.verification import (
+    DELIVERED_SLOT,
+    SketchHeader,
+    parse_sketch,
+    read_sketches,
+    write_sketch,
+)
 from keepstep.snapshot.formats.slots import SectionKind
 from keepstep.state.tree import StateError
 from workers.replication.channel import PeerChannel
@@ -34,20 +42,29 @@ class SketchFound:
 
 @dataclass(frozen=True)
 class _StageBoundary:
-    """The part of a rank's ``StageHandover`` that says at which step its newest stage began or ended."""
+    """The part of a rank's ``StageHandover`` that says at which step its newest stage began or
+    ended.
+    """
 
     step: int
     stopped_from: int | None = None
 
 
 def list_sketches(shm: Path, ranks: Iterable[int]) -> tuple[SketchHeader, ...]:
-    """Return the headers of the usable sketches. Of those that differ only in their step's duration, return one."""
+    """Return the headers of the usable sketches.
+
+    Of those that differ only in their step's duration, return one.
+    """
     headers = (header for rank in ranks for header in _usable_headers(shm, rank))
-    return tuple({(h.base_step, h.step, h.world_size, h.last_verification): h for h in headers}.values())
+    return tuple(
+        {(h.base_step, h.step, h.world_size, h.last_verification): h for h in headers}.values()
+    )
 
 
 def _usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
-    """Leave out sketches whose snapshot is gone, and those of a stage that has ended: the script may not enter it again."""
+    """Leave out sketches whose snapshot is gone, and those of a stage that has ended: the script
+    may not enter it again.
+    """
     try:
         stage = read_rank_json(NodeFiles(shm).stages(rank), _StageBoundary)
         # A stopped stage continues.
@@ -56,7 +73,9 @@ def _usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
         boundary = 0
     for step, sketch in read_sketches(shm, rank).items():
         with contextlib.suppress(StateError, OSError):
-            snapshot = MemorySource(shm).header(SectionAddress(step, sketch.header.world_size, rank, SectionKind.OWN))
+            snapshot = MemorySource(shm).header(
+                SectionAddress(step, sketch.header.world_size, rank, SectionKind.OWN)
+            )
             if step >= boundary and snapshot.generation == sketch.header.generation:
                 yield sketch.header
 
@@ -74,7 +93,10 @@ def serve_sketches(port: PeerServer, shm: Path) -> None:
 def fetch_sketch(shm: Path, request: ReadSketch, peers: Iterable[PeerAddress]) -> None:
     """Deliver a sketch from the first peer that has it, if any does. It blocks."""
     for peer in peers:
-        with contextlib.suppress(OSError, StateError), contextlib.closing(PeerChannel.open(peer, SILENCE_S)) as channel:
+        with (
+            contextlib.suppress(OSError, StateError),
+            contextlib.closing(PeerChannel.open(peer, SILENCE_S)) as channel,
+        ):
             channel.send(request)
             size = channel.receive(SketchFound).size
             if 0 < size <= MAX_FILE_BYTES and (sketch := parse_sketch(channel.receive_bytes(size))):

@@ -1,6 +1,7 @@
-"""Sources of state: this node's memory, and another node's. They block, and verify nothing: the reader does that, on the way.
+"""Sources of state: this node's memory, and another node's.
 
-A part's bytes are its image, then its description. A range counts in these bytes, so it means the same in every source.
+They block, and verify nothing: the reader does that, on the way. A part's bytes are its image, then
+its description. A range counts in these bytes, so it means the same in every source.
 """
 
 from __future__ import annotations
@@ -43,12 +44,16 @@ class SectionAddress:
 
 
 class SnapshotSource(Protocol):
-    """Both methods raise StateError if the source lacks the bytes, and ConnectionError while it cannot be reached."""
+    """Both methods raise StateError if the source lacks the bytes, and ConnectionError while it
+    cannot be reached.
+    """
 
     def header(self, address: SectionAddress) -> SlotHeader:
         """Return the header of the snapshot, with the part's sizes and checksum."""
 
-    def read(self, address: SectionAddress, start: int, size: int) -> AbstractContextManager[BufferFiller]:
+    def read(
+        self, address: SectionAddress, start: int, size: int
+    ) -> AbstractContextManager[BufferFiller]:
         """Open a range of the part."""
 
 
@@ -56,10 +61,18 @@ def section_size(header: SlotHeader, part: SectionKind) -> int:
     return sum(section.stop - section.start for section in header.sections(part))
 
 
-def list_extents(header: SlotHeader, part: SectionKind, start: int, size: int) -> list[tuple[int, int]]:
-    """Return (offset, size) of each piece of a slot file that holds the range. Raises StateError if it is outside the part."""
+def list_extents(
+    header: SlotHeader, part: SectionKind, start: int, size: int
+) -> list[tuple[int, int]]:
+    """Return (offset, size) of each piece of a slot file that holds the range.
+
+    Raises StateError if it is outside the part.
+    """
     if not 0 <= start <= start + size <= section_size(header, part):
-        raise StateError(f"the {part} part of rank {header.rank} at step {header.step} has no bytes {start} to {start + size}")
+        raise StateError(
+            f"the {part} part of rank {header.rank} at step {header.step} has no bytes {start} to "
+            f"{start + size}"
+        )
     found = []
     for section in header.sections(part):
         length = section.stop - section.start
@@ -90,7 +103,10 @@ class MemorySource:
                     offset, left = pieces.pop(0)
                     count = os.preadv(file, [target[:left]], offset)
                     if not count:
-                        raise StateError(f"the snapshot of rank {address.rank} at step {address.step} was truncated")
+                        raise StateError(
+                            f"the snapshot of rank {address.rank} at step {address.step} was "
+                            "truncated"
+                        )
                     pieces[:0] = [(offset + count, left - count)] if count < left else []
                     target = target[count:]
 
@@ -101,17 +117,27 @@ class MemorySource:
         """Yield the open file that has the part, and its header."""
         states = (COMPLETE, OWN_ONLY) if address.part is SectionKind.OWN else (COMPLETE,)
         wanted = (address.step, address.world_size, address.rank)
-        for path in (*(slot_path(self.shm, address.rank, slot) for slot in range(SLOTS)), copy_path(self.shm, address.rank, address.step)):
+        for path in (
+            *(slot_path(self.shm, address.rank, slot) for slot in range(SLOTS)),
+            copy_path(self.shm, address.rank, address.step),
+        ):
             try:
                 file = path.open("rb", buffering=0)
             except FileNotFoundError:
                 continue
             with file:
                 header = parse_header(file.read(PACKED_HEADER))
-                if header and header.sound and header.state in states and (header.step, header.world_size, header.rank) == wanted:
+                if (
+                    header
+                    and header.sound
+                    and header.state in states
+                    and (header.step, header.world_size, header.rank) == wanted
+                ):
                     yield file.fileno(), header
                     return
-        raise StateError(f"this node lacks the {address.part} part of rank {address.rank} at step {address.step}")
+        raise StateError(
+            f"this node lacks the {address.part} part of rank {address.rank} at step {address.step}"
+        )
 
 
 @dataclass(frozen=True)
@@ -130,7 +156,10 @@ class SnapshotFound:
 
 @dataclass(frozen=True)
 class PeerSource:
-    """The memory of the node at ``peer``. Each range has a connection of its own, so that all ranks move at once."""
+    """The memory of the node at ``peer``.
+
+    Each range has a connection of its own, so that all ranks move at once.
+    """
 
     peer: PeerAddress
 
@@ -149,7 +178,10 @@ class PeerSource:
 
 @dataclass(frozen=True)
 class ReplicaSource:
-    """The snapshots of ``rank`` in ``source``, in place of those that are asked for. Equal local ranks have equal shared parts."""
+    """The snapshots of ``rank`` in ``source``, in place of those that are asked for.
+
+    Equal local ranks have equal shared parts.
+    """
 
     source: SnapshotSource
     rank: int
@@ -157,7 +189,9 @@ class ReplicaSource:
     def header(self, address: SectionAddress) -> SlotHeader:
         return self.source.header(replace(address, rank=self.rank))
 
-    def read(self, address: SectionAddress, start: int, size: int) -> AbstractContextManager[BufferFiller]:
+    def read(
+        self, address: SectionAddress, start: int, size: int
+    ) -> AbstractContextManager[BufferFiller]:
         return self.source.read(replace(address, rank=self.rank), start, size)
 
 
@@ -169,7 +203,9 @@ def serve_snapshots(port: PeerServer, memory: MemorySource) -> None:
             pieces = list_extents(header, request.address.part, request.start, request.size)
             # A broken stream would be retried.
             if any(offset + size > os.fstat(file).st_size for offset, size in pieces):
-                raise StateError(f"the snapshot of rank {header.rank} at step {header.step} was truncated")
+                raise StateError(
+                    f"the snapshot of rank {header.rank} at step {header.step} was truncated"
+                )
             channel.send(SnapshotFound(header))
             for offset, size in pieces:
                 channel.send_file(file, offset, size)

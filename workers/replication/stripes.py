@@ -1,7 +1,8 @@
 """Stripes of a rank's own arrays: how they are cut, sent and combined.
 
-With n stripes, block b of the image is in stripe b % n, in row b // n. So weights that change spread over all stripes, in the same rows on
-all ranks. Blocks that are short or missing count as filled with zeros.
+With n stripes, block b of the image is in stripe b % n, in row b // n. So weights that change
+spread over all stripes, in the same rows on all ranks. Blocks that are short or missing count as
+filled with zeros.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ class ParityStripe:
 
     @property
     def address(self) -> SectionAddress:
-        return SectionAddress(self.header.step, self.header.world_size, self.header.rank, SectionKind.OWN)
+        return SectionAddress(
+            self.header.step, self.header.world_size, self.header.rank, SectionKind.OWN
+        )
 
     @property
     def rows(self) -> int:
@@ -57,7 +60,8 @@ class ParityStripe:
 class ReadRows:
     """A request for blocks of a stripe.
 
-    The answer is ``SnapshotFound``, then the blocks. ``urgent``: no rank trains until it is answered.
+    The answer is ``SnapshotFound``, then the blocks. ``urgent``: no rank trains until it is
+    answered.
     """
 
     stripe: ParityStripe
@@ -74,7 +78,9 @@ def serve_stripes(port: PeerServer, memory: MemorySource) -> None:
             lower_thread_priority()
         with memory.opened(stripe.address) as (file, header):
             blocks = [
-                list_extents(header, SectionKind.OWN, stripe.start(row), stripe.size(row))[0] for row in request.rows if stripe.size(row)
+                list_extents(header, SectionKind.OWN, stripe.start(row), stripe.size(row))[0]
+                for row in request.rows
+                if stripe.size(row)
             ]
             channel.send(SnapshotFound(header))
             for offset, size in blocks:

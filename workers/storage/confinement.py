@@ -1,8 +1,11 @@
 """How ``LocalFolder`` stays inside a job's folder, and within the rights of the job's project.
 
-- Above the job's folder, links are followed by their text. Whoever made them, they lead only to a folder with this job's id.
-- From the job's folder on, no link is followed, no mount is crossed, and only plain files and folders are opened.
-- Agents and coordinators have become the project's Unix user. The server takes that user's rights for each access.
+- Above the job's folder, links are followed by their text. Whoever made them, they lead only to a
+  folder with this job's id.
+- From the job's folder on, no link is followed, no mount is crossed, and only plain files and
+  folders are opened.
+- Agents and coordinators have become the project's Unix user. The server takes that user's rights
+  for each access.
 """
 
 from __future__ import annotations
@@ -26,12 +29,16 @@ _lookups: list[UserLookup] = []
 
 
 class Untrusted(StateError, OSError):
-    """A file that KeepStep refuses to open: a job could leave links that lead anywhere, and pipes or devices that never answer."""
+    """A file that KeepStep refuses to open: a job could leave links that lead anywhere, and pipes
+    or devices that never answer.
+    """
 
 
 @contextlib.contextmanager
 def acting_as_job_users(lookup: UserLookup) -> Iterator[None]:
-    """Make all threads of this process enter each job's folder as that job's user, so that no caller can forget it."""
+    """Make all threads of this process enter each job's folder as that job's user, so that no
+    caller can forget it.
+    """
     _lookups.append(lookup)
     try:
         yield
@@ -49,7 +56,10 @@ def find_root(path: Path) -> Path | None:
 
 @contextlib.contextmanager
 def enter_folder(root: Path, path: Path, *, cross_mounts: bool) -> Iterator[int]:
-    """Yield a handle of ``path``, at or below ``root``. Meanwhile, this thread has the job's rights. Raises Untrusted, OSError."""
+    """Yield a handle of ``path``, at or below ``root``.
+
+    Meanwhile, this thread has the job's rights. Raises Untrusted, OSError.
+    """
     with closing_fd(open_resolved(root)) as current, contextlib.ExitStack() as rights:
         mount = None if cross_mounts else mount_id(current)
         for depth, name in enumerate(path.relative_to(root).parts):
@@ -62,7 +72,10 @@ def enter_folder(root: Path, path: Path, *, cross_mounts: bool) -> Iterator[int]
 
 
 def open_plain_file(folder: int, path: Path, flags: int, *, cross_mounts: bool) -> int:
-    """Open the last name of ``path`` in the entered ``folder``, with the ``flags`` of ``os.open``. Raises Untrusted, OSError."""
+    """Open the last name of ``path`` in the entered ``folder``, with the ``flags`` of ``os.open``.
+
+    Raises Untrusted, OSError.
+    """
     if flags & os.O_CREAT:
         with contextlib.suppress(FileExistsError):
             return os.open(path.name, flags | os.O_EXCL, 0o666, dir_fd=folder)
@@ -77,8 +90,12 @@ def open_plain_file(folder: int, path: Path, flags: int, *, cross_mounts: bool) 
 
 
 @contextlib.contextmanager
-def _checked_handle(folder: int, name: str, path: Path, file_type: int, mount: int | None) -> Iterator[int]:
-    """Yield a handle of ``name`` on the way to ``path``, if it has this type and is on this mount."""
+def _checked_handle(
+    folder: int, name: str, path: Path, file_type: int, mount: int | None
+) -> Iterator[int]:
+    """Yield a handle of ``name`` on the way to ``path``, if it has this type and is on
+    this mount.
+    """
     if name == "..":
         raise Untrusted(f"{path} leads out of the job's folder")
     with closing_fd(os.open(name, HANDLE, dir_fd=folder)) as handle:
@@ -87,14 +104,23 @@ def _checked_handle(folder: int, name: str, path: Path, file_type: int, mount: i
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
         if found_type != file_type:
             kind = "folder" if file_type == stat.S_IFDIR else "file"
-            raise Untrusted(f"{path} is not a plain {kind}. KeepStep follows no links in a job's folder: put {name} itself there")
+            raise Untrusted(
+                f"{path} is not a plain {kind}. "
+                f"KeepStep follows no links in a job's folder: put {name} itself there"
+            )
         if mount is not None and mount_id(handle) != mount:
-            raise Untrusted(f"{path} is on another mount. KeepStep crosses no mounts in a job's folder: put {name} itself there")
+            raise Untrusted(
+                f"{path} is on another mount. KeepStep crosses no mounts in a job's folder: "
+                f"put {name} itself there"
+            )
         yield handle
 
 
 def _choose_user(job_folder: Path, parent: os.stat_result, owner: int) -> FileUser | None:
-    """Return whose rights we need in a job's folder that belongs to ``owner``; None for our own. Raises OSError."""
+    """Return whose rights we need in a job's folder that belongs to ``owner``; None for our own.
+
+    Raises OSError.
+    """
     if not _lookups or has_chosen_rights():
         return None
     many_can_rename = bool(parent.st_mode & 0o022) and not parent.st_mode & stat.S_ISVTX
@@ -105,6 +131,12 @@ def _choose_user(job_folder: Path, parent: os.stat_result, owner: int) -> FileUs
         return user
     # The job may have given its id to someone else's folder.
     if many_can_rename or parent.st_uid == user.uid:
-        remedy = f"If it really is this job's folder, an admin can run `chown -R {user.uid}` on it. Otherwise, rename it"
-        raise PermissionError(f"{job_folder} belongs to user {owner}, but the job's project runs as user {user.uid}. {remedy}")
+        remedy = (
+            f"If it really is this job's folder, an admin can run `chown -R {user.uid}` on it. "
+            "Otherwise, rename it"
+        )
+        raise PermissionError(
+            f"{job_folder} belongs to user {owner}, but the job's project runs as user "
+            f"{user.uid}. {remedy}"
+        )
     return FileUser.from_uid(owner)  # the job ran before its project got this user

@@ -1,6 +1,9 @@
-"""Files of a job in durable storage. Local and network folders use plain system calls, everything else uses fsspec.
+"""Files of a job in durable storage.
 
-- A job cannot make us leave its folder, or open something that may hang, such as a pipe. See ``confinement``.
+Local and network folders use plain system calls, everything else uses fsspec.
+
+- A job cannot make us leave its folder, or open something that may hang, such as a pipe. See
+  ``confinement``.
 - A file gets its final name only after fsync, so an interrupted write never leaves a broken file.
 - Free space decides whether a disk is full, not the error code.
 """
@@ -47,7 +50,10 @@ class StorageFull(StateError):
 
 
 def local_path(url: str) -> Path | None:
-    """Return the path of a local or network folder; None for an object store. Like fsspec, this does not decode percent signs."""
+    """Return the path of a local or network folder; None for an object store.
+
+    Like fsspec, this does not decode percent signs.
+    """
     if url.startswith(("file://", "local://")):
         url = url.split("://", 1)[1]
     return None if "://" in url else Path(url)
@@ -65,11 +71,17 @@ def open_folder(url: str) -> LocalFolder | RemoteFolder:
 
 
 def find_url_problem(url: str) -> str | None:
-    """Return why ``url`` cannot be a folder, with the remedy; None if this machine sees no problem."""
+    """Return why ``url`` cannot be a folder, with the remedy; None if this machine sees
+    no problem.
+    """
     path = local_path(url)
     if path is not None:
         existing = next((p for p in (path, *path.parents) if p.exists()), path)
-        return None if existing.is_dir() else f"{existing} is a file, so {path} cannot be a folder; choose another path"
+        return (
+            None
+            if existing.is_dir()
+            else f"{existing} is a file, so {path} cannot be a folder; choose another path"
+        )
     import fsspec
 
     try:
@@ -91,9 +103,11 @@ class StoredFile:
 
 
 class LocalFolder:
-    """A folder on a file system of this machine. ``root``: a job controls all below it; by default, the path above a job's folder.
+    """A folder on a file system of this machine.
 
-    A ``name`` is that of one entry, never a path. All methods raise Untrusted and OSError."""
+    ``root``: a job controls all below it; by default, the path above a job's folder. A ``name`` is
+    that of one entry, never a path. All methods raise Untrusted and OSError.
+    """
 
     def __init__(self, path: Path, root: Path | None = None, *, cross_mounts: bool = False) -> None:
         root = root or find_root(path)
@@ -115,7 +129,9 @@ class LocalFolder:
         return LocalFolder(self._path.parent, self._root, cross_mounts=self._cross_mounts)
 
     def entered(self) -> contextlib.AbstractContextManager[int]:
-        """Return a context with a handle for ``dir_fd``, in which this thread has only the job's rights."""
+        """Return a context with a handle for ``dir_fd``, in which this thread has only the job's
+        rights.
+        """
         return enter_folder(self._root, self._path, cross_mounts=self._cross_mounts)
 
     def _check_name(self, name: str) -> str:
@@ -141,10 +157,18 @@ class LocalFolder:
 
     def files(self) -> list[StoredFile]:
         """Return its plain files; empty if it does not exist."""
-        return [StoredFile(name, info.st_size, info.st_ino) for name, info in self.entries(self._budget()) if stat.S_ISREG(info.st_mode)]
+        return [
+            StoredFile(name, info.st_size, info.st_ino)
+            for name, info in self.entries(self._budget())
+            if stat.S_ISREG(info.st_mode)
+        ]
 
     def _budget(self) -> MemoryBudget:
-        return MemoryBudget(self.url, LISTING_BYTES) if find_root(self._path) else MemoryBudget(self.url)
+        return (
+            MemoryBudget(self.url, LISTING_BYTES)
+            if find_root(self._path)
+            else MemoryBudget(self.url)
+        )
 
     def entries(self, budget: MemoryBudget) -> Iterator[tuple[str, os.stat_result]]:
         """Yield all that it contains, without following links; nothing if it does not exist."""
@@ -154,7 +178,11 @@ class LocalFolder:
 
     def _list_names(self, budget: MemoryBudget, *, only_folders: bool = False) -> list[str]:
         names = []
-        with contextlib.suppress(FileNotFoundError), self.entered() as folder, os.scandir(descriptor_path(folder)) as entries:
+        with (
+            contextlib.suppress(FileNotFoundError),
+            self.entered() as folder,
+            os.scandir(descriptor_path(folder)) as entries,
+        ):
             for entry in entries:
                 if not only_folders or entry.is_dir(follow_symlinks=False):
                     budget.charge(entry.name)
@@ -181,19 +209,33 @@ class LocalFolder:
         return None
 
     def open(self, name: str, mode: str = "rb") -> FileIO:
-        """Open a plain file, unbuffered. ``mode``: as for ``open``. Raises Untrusted for anything else, OSError."""
+        """Open a plain file, unbuffered.
+
+        ``mode``: as for ``open``. Raises Untrusted for anything else, OSError.
+        """
         path = self._path / self._check_name(name)
         with self.entered() as folder:
-            file = FileIO(path, mode, opener=lambda _, flags: open_plain_file(folder, path, flags, cross_mounts=self._cross_mounts))
+            file = FileIO(
+                path,
+                mode,
+                opener=lambda _, flags: open_plain_file(
+                    folder, path, flags, cross_mounts=self._cross_mounts
+                ),
+            )
         info = os.fstat(file.fileno())
         room = os.fstatvfs(file.fileno())
         if info.st_size > room.f_blocks * room.f_frsize > 0:
             file.close()
-            raise Untrusted(f"{self._path / name} claims {info.st_size} bytes, more than its file system holds")
+            raise Untrusted(
+                f"{self._path / name} claims {info.st_size} bytes, more than its file system holds"
+            )
         return file
 
     def create(self, name: str, data: bytes) -> None:
-        """Write a file atomically, unless it exists. Of several writers, the first wins. Raises like ``write``."""
+        """Write a file atomically, unless it exists.
+
+        Of several writers, the first wins. Raises like ``write``.
+        """
         self.write(new := f".{name}.{uuid.uuid4().hex}.part", [data])
         try:
             with self.entered() as folder, contextlib.suppress(FileExistsError):
@@ -201,10 +243,14 @@ class LocalFolder:
         finally:
             self.remove(new)
 
-    def write(self, name: str, chunks: Iterable[bytes | memoryview], *, make_folder: bool = True) -> tuple[int, str]:
+    def write(
+        self, name: str, chunks: Iterable[bytes | memoryview], *, make_folder: bool = True
+    ) -> tuple[int, str]:
         """Write a file atomically. Returns its size in bytes and its xxh3 in hex.
 
-        Raises StorageFull, OSError. The old file, if any, is then unchanged, and no partial file remains."""
+        Raises StorageFull, OSError. The old file, if any, is then unchanged, and no partial file
+        remains.
+        """
         self._check_name(name)
         is_new = make_folder and not self.exists()
         part_name = f".{name[:50]}.{uuid.uuid4().hex}.part"  # names end at 255 bytes
@@ -229,7 +275,9 @@ class LocalFolder:
             with contextlib.suppress(OSError):
                 self.remove(part_name)
             if why is not None:
-                raise StorageFull(f"DISK_FULL: only {size} bytes of {self._path / name} could be written; {why}") from error
+                raise StorageFull(
+                    f"DISK_FULL: only {size} bytes of {self._path / name} could be written; {why}"
+                ) from error
             raise
         except BaseException:
             self.remove(part_name)
@@ -254,16 +302,28 @@ class LocalFolder:
     def rename(self, name: str, new_name: str) -> None:
         """Rename an entry atomically. That replaces a file or an empty folder with the new name."""
         with self.entered() as folder:
-            os.replace(self._check_name(name), self._check_name(new_name), src_dir_fd=folder, dst_dir_fd=folder)
+            os.replace(
+                self._check_name(name),
+                self._check_name(new_name),
+                src_dir_fd=folder,
+                dst_dir_fd=folder,
+            )
 
     def remove_all(self) -> None:
-        """Remove the folder and its contents as far as possible, but nothing behind links or mounts. ``exists`` says whether it worked."""
+        """Remove the folder and its contents as far as possible, but nothing behind links or
+        mounts.
+
+        ``exists`` says whether it worked.
+        """
         parent = self._parent()
         info = parent.stat(self._path.name)
         if info is None:
             return
         if stat.S_ISDIR(info.st_mode):
-            with contextlib.suppress(FileNotFoundError), parent.child(self._path.name).entered() as folder:
+            with (
+                contextlib.suppress(FileNotFoundError),
+                parent.child(self._path.name).entered() as folder,
+            ):
                 remove_contents(folder)
         with contextlib.suppress(OSError), parent.entered() as folder:
             remove_entry(folder, self._path.name)
@@ -274,7 +334,10 @@ class LocalFolder:
 
 
 class RemoteFolder:
-    """A prefix of an object store or another fsspec file system. Writes are atomic there, so they need no temporary name."""
+    """A prefix of an object store or another fsspec file system.
+
+    Writes are atomic there, so they need no temporary name.
+    """
 
     def __init__(self, filesystem: Any, path: str, url: str) -> None:
         self._fs = filesystem
@@ -285,7 +348,10 @@ class RemoteFolder:
         return RemoteFolder(self._fs, self._key(name), f"{self.url}/{name}")
 
     def _key(self, name: str) -> str:
-        """Return the path of ``name``. Raises Untrusted if it has "..", which some stores resolve."""
+        """Return the path of ``name``.
+
+        Raises Untrusted if it has "..", which some stores resolve.
+        """
         if ".." in re.split(r"[/\\]", name):
             raise Untrusted(f"{name!r} is not a name inside {self.url}")
         return f"{self._path}/{name}"
@@ -303,7 +369,11 @@ class RemoteFolder:
         self._fs.invalidate_cache()
         with contextlib.suppress(FileNotFoundError):
             entries = self._fs.ls(self._path, detail=True)
-            return [StoredFile(e["name"].rstrip("/").rsplit("/", 1)[-1], e["size"] or 0, None) for e in entries if e["type"] == kind]
+            return [
+                StoredFile(e["name"].rstrip("/").rsplit("/", 1)[-1], e["size"] or 0, None)
+                for e in entries
+                if e["type"] == kind
+            ]
         return []
 
     def size(self, name: str) -> int | None:
@@ -314,13 +384,21 @@ class RemoteFolder:
             return None
 
     def create(self, name: str, data: bytes) -> None:
-        """Write a file unless it exists. In S3 and GCS, the first of several writers wins. Raises the file system's errors."""
+        """Write a file unless it exists.
+
+        In S3 and GCS, the first of several writers wins. Raises the file system's errors.
+        """
         self.make()
         with contextlib.suppress(FileExistsError):
             self._fs.pipe_file(self._key(name), data, mode="create")
 
-    def write(self, name: str, chunks: Iterable[bytes | memoryview], *, make_folder: bool = True) -> tuple[int, str]:
-        """Write a file. Returns its size in bytes and its xxh3 in hex. Raises the file system's errors."""
+    def write(
+        self, name: str, chunks: Iterable[bytes | memoryview], *, make_folder: bool = True
+    ) -> tuple[int, str]:
+        """Write a file.
+
+        Returns its size in bytes and its xxh3 in hex. Raises the file system's errors.
+        """
         digest = xxhash.xxh3_64()
         size = 0
         if make_folder:
@@ -344,7 +422,9 @@ class RemoteFolder:
         return file
 
     def read_at_once(self, listed: StoredFile, limit: int) -> bytes:
-        """Return at most ``limit`` bytes of a file with one request, so that it may be replaced meanwhile."""
+        """Return at most ``limit`` bytes of a file with one request, so that it may be replaced
+        meanwhile.
+        """
         if listed.size == 0:  # S3 refuses a range of an empty object
             return b""
         return bytes(self._fs.cat_file(self._key(listed.name), start=0, end=limit))
@@ -387,13 +467,18 @@ def _create(name: str, folder: int) -> int:
 
 
 def _why_full(path: Path, error: OSError) -> str | None:
-    """Return why nothing more fits below ``path``, with the remedy; None if there is space and ``error`` names no limit."""
+    """Return why nothing more fits below ``path``, with the remedy; None if there is space and
+    ``error`` names no limit.
+    """
     place = next((p for p in (path, *path.parents) if p.exists()), Path("/"))
     usage = describe_full_disks([str(place)])
     if usage is not None:
         return f"{usage}; {_REMEDIES[errno.ENOSPC]}"
     if error.errno in _REMEDIES:
-        return f"{error.strerror}, although {shutil.disk_usage(place).free} bytes are free on {place}; {_REMEDIES[error.errno]}"
+        return (
+            f"{error.strerror}, although {shutil.disk_usage(place).free} bytes are free on "
+            f"{place}; {_REMEDIES[error.errno]}"
+        )
     return None
 
 

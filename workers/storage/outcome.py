@@ -1,9 +1,11 @@
-"""``outcome.json`` in a job's folder: how its last run ended. It helps a later attempt that starts because the server missed the end.
+"""``outcome.json`` in a job's folder: how its last run ended.
 
-Only the attempt that owns the folder writes it, and only if no further attempt should follow. The file is written atomically; an unreadable
-one is ignored.
+It helps a later attempt that starts because the server missed the end. Only the attempt that owns
+the folder writes it, and only if no further attempt should follow. The file is written atomically;
+an unreadable one is ignored.
 
-``last-report.json`` is for the server: the report of an attempt that ended while its nodes shut down.
+``last-report.json`` is for the server: the report of an attempt that ended while its nodes shut
+down.
 """
 
 from __future__ import annotations
@@ -45,7 +47,13 @@ def read_outcome(storage_url: str, job_id: str) -> RunEnded | None:
         ended = _RUN_ENDED.validate_json(read_small_file(folder, NAME))
     except (ValidationError, StateError):
         return None
-    return ended if ended.job_id == job_id and ended.outcome in FINAL_OUTCOMES and 0 <= (ended.at or 0) < _LATEST else None
+    return (
+        ended
+        if ended.job_id == job_id
+        and ended.outcome in FINAL_OUTCOMES
+        and 0 <= (ended.at or 0) < _LATEST
+        else None
+    )
 
 
 @cache
@@ -55,22 +63,35 @@ def _report_adapter() -> TypeAdapter[GroupReport]:
 
 def write_last_report(storage_url: str, report: GroupReport) -> None:
     """Raises OSError."""
-    ranks = tuple(replace(rank, tail="") for rank in report.ranks) if len(report.ranks) <= REPORTED_RANKS else ()
+    ranks = (
+        tuple(replace(rank, tail="") for rank in report.ranks)
+        if len(report.ranks) <= REPORTED_RANKS
+        else ()
+    )
     report = replace(report, ranks=ranks, metrics={})  # JSON has no NaN
     open_folder(storage_url).write(LAST_REPORT, [_report_adapter().dump_json(report)])
 
 
 def read_last_report(storage_url: str, job_id: str, attempt: int) -> GroupReport | None:
-    """Return the report with which this attempt ended, if it has left one. The job can forge it. Raises OSError."""
+    """Return the report with which this attempt ended, if it has left one.
+
+    The job can forge it. Raises OSError.
+    """
     folder = open_folder(storage_url)
     try:
         if folder.size(LAST_REPORT) is None:
             return None
-        parsed = json.loads(read_small_file(folder, LAST_REPORT, MAX_REPORT_BYTES), object_hook=_with_number_keys)
+        parsed = json.loads(
+            read_small_file(folder, LAST_REPORT, MAX_REPORT_BYTES), object_hook=_with_number_keys
+        )
         report: GroupReport = sanitize(GroupReport, parsed, "report")[0]
     except (ValueError, RecursionError, StateError):
         return None
-    return report if (report.job_id, report.attempt) == (job_id, attempt) and report.outcome is not None else None
+    return (
+        report
+        if (report.job_id, report.attempt) == (job_id, attempt) and report.outcome is not None
+        else None
+    )
 
 
 def _with_number_keys(record: dict[str, object]) -> dict[int | str, object]:

@@ -1,7 +1,9 @@
-"""``owner.json`` in a job's folder: the job, attempt and generation that may commit checkpoints there.
+"""``owner.json`` in a job's folder: the job, attempt and generation that may commit checkpoints
+there.
 
-A folder belongs to one job forever. Attempt and generation only increase, and older ones can no longer commit. The file is written
-atomically; an unreadable one is ignored, because folder names also keep attempts apart.
+A folder belongs to one job forever. Attempt and generation only increase, and older ones can no
+longer commit. The file is written atomically; an unreadable one is ignored, because folder names
+also keep attempts apart.
 
 Once a job has claimed its folder, a folder without this file counts as a bare mount point.
 """
@@ -34,8 +36,13 @@ class NotMounted(OSError):
     """The folder that a job has claimed is not there. Its only argument is the URL."""
 
     def __str__(self) -> str:
-        remedy = "Mount it. If the folder was deleted, restore it or submit the job again. If only this file was, create it empty"
-        return f"{self.args[0]}/{OWNER} is missing, so the storage is probably not mounted. {remedy}"
+        remedy = (
+            "Mount it. If the folder was deleted, restore it or submit the job again. "
+            "If only this file was, create it empty"
+        )
+        return (
+            f"{self.args[0]}/{OWNER} is missing, so the storage is probably not mounted. {remedy}"
+        )
 
 
 def has_owner(storage_url: str) -> bool:
@@ -60,7 +67,9 @@ def read_owner(storage_url: str) -> FolderOwner | None:
     folder = open_folder(storage_url)
     if folder.size(OWNER) is None:
         return None
-    with contextlib.suppress(ValueError, TypeError, KeyError, OverflowError, RecursionError, StateError):
+    with contextlib.suppress(
+        ValueError, TypeError, KeyError, OverflowError, RecursionError, StateError
+    ):
         found = json.loads(read_small_file(folder, OWNER))
         owner = FolderOwner(str(found["job_id"]), int(found["attempt"]), int(found["generation"]))
         if max(abs(owner.attempt), abs(owner.generation)) < _NUMBER_LIMIT:
@@ -76,18 +85,23 @@ def claim_ownership(storage_url: str, owner: FolderOwner) -> None:
 
 
 def check_ownership(storage_url: str, owner: FolderOwner) -> FolderOwner | None:
-    """Return the folder's owner; None if it has none. Raises Fenced if another job or a later generation owns it, OSError."""
+    """Return the folder's owner; None if it has none.
+
+    Raises Fenced if another job or a later generation owns it, OSError.
+    """
     held = read_owner(storage_url)
     if held is None:
         return None
     if held.job_id != owner.job_id:
         raise Fenced(
-            f"{storage_url} belongs to job {held.job_id}, not to {owner.job_id}; each job needs its own folder: "
-            f"choose another checkpoint.storage, or delete {OWNER} there if that job no longer exists"
+            f"{storage_url} belongs to job {held.job_id}, not to {owner.job_id}; "
+            "each job needs its own folder: choose another checkpoint.storage, "
+            f"or delete {OWNER} there if that job no longer exists"
         )
     if (held.attempt, held.generation) > (owner.attempt, owner.generation):
         raise Fenced(
-            f"attempt {owner.attempt}, generation {owner.generation} was replaced by attempt {held.attempt}, generation {held.generation}, "
-            "so it must not write checkpoints any more"
+            f"attempt {owner.attempt}, generation {owner.generation} was replaced by attempt "
+            f"{held.attempt}, generation {held.generation}, so it must not write checkpoints any "
+            "more"
         )
     return held

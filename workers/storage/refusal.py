@@ -1,4 +1,7 @@
-"""Tells a storage that refuses a job from one that is down. PURE. Agents ask for folders, and coordinators for object stores."""
+"""Tells a storage that refuses a job from one that is down.
+
+PURE. Agents ask for folders, and coordinators for object stores.
+"""
 
 from __future__ import annotations
 
@@ -13,5 +16,8 @@ def explain_refusal(storage_url: str, error: Exception) -> str | None:
     is_read_only = isinstance(error, OSError) and error.errno == errno.EROFS
     if not (is_read_only or isinstance(error, _REFUSALS)):
         return None
-    remedy = "Set checkpoint.storage to a place that the job can write from every node, or ask an admin for access"
+    remedy = (
+        "Set checkpoint.storage to a place that the job can write from every node, "
+        "or ask an admin for access"
+    )
     return f"checkpoint.storage: the job cannot write {storage_url}: {error}. {remedy}"

@@ -1,10 +1,11 @@
 """Calls that may never return, because storage, Ray or a file system does not answer.
 
-Each call runs in its own daemon thread. So a call that hangs blocks neither the event loop, nor other calls, nor the exit of the process.
-We cannot stop such a thread. It counts toward the limit of its ``BoundedExecutor`` until it returns, and it must do no harm if it finishes
-late.
+Each call runs in its own daemon thread. So a call that hangs blocks neither the event loop, nor
+other calls, nor the exit of the process. We cannot stop such a thread. It counts toward the limit
+of its ``BoundedExecutor`` until it returns, and it must do no harm if it finishes late.
 
-Only ``api.http.threads`` has pools of its own: a request that could not begin in time must never run.
+Only ``api.http.threads`` has pools of its own: a request that could not begin in time must never
+run.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ T = TypeVar("T")
 
 
 def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
-    """Run ``function(*args)`` in a daemon thread. A pool would keep the process from exiting until a long call has ended."""
+    """Run ``function(*args)`` in a daemon thread.
+
+    A pool would keep the process from exiting until a long call has ended.
+    """
     call = futures.Future[T]()
     call.set_running_or_notify_cancel()  # whoever stops waiting cannot cancel it
 
@@ -38,8 +42,13 @@ def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
 
 
 @contextmanager
-def background_loop(name: str, loop: Callable[[], None], stop: Callable[[], None], wait_s: float) -> Iterator[None]:
-    """Run ``loop`` in a thread. When the context ends, call ``stop`` and wait up to ``wait_s`` for the loop to return."""
+def background_loop(
+    name: str, loop: Callable[[], None], stop: Callable[[], None], wait_s: float
+) -> Iterator[None]:
+    """Run ``loop`` in a thread.
+
+    When the context ends, call ``stop`` and wait up to ``wait_s`` for the loop to return.
+    """
     thread = threading.Thread(target=loop, name=f"keepstep-{name}", daemon=True)
     thread.start()
     try:
@@ -50,7 +59,10 @@ def background_loop(name: str, loop: Callable[[], None], stop: Callable[[], None
 
 
 async def run_in_thread(function: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
-    """Return ``function(*args)`` without blocking the loop. Raises what it raises, and TimeoutError after ``limit_s`` seconds."""
+    """Return ``function(*args)`` without blocking the loop.
+
+    Raises what it raises, and TimeoutError after ``limit_s`` seconds.
+    """
     return await asyncio.wait_for(asyncio.wrap_future(start_thread(function, *args)), limit_s)
 
 
@@ -62,8 +74,13 @@ class BoundedExecutor:
         self._places = threading.BoundedSemaphore(most)
         self._given_up: set[futures.Future[Any]] = set()
 
-    def begin(self, function: Callable[..., T], *args: Any, wait_s: float = 0.0) -> futures.Future[T]:
-        """Start ``function(*args)``. Raises TimeoutError if no place gets free within ``wait_s`` seconds."""
+    def begin(
+        self, function: Callable[..., T], *args: Any, wait_s: float = 0.0
+    ) -> futures.Future[T]:
+        """Start ``function(*args)``.
+
+        Raises TimeoutError if no place gets free within ``wait_s`` seconds.
+        """
 
         def run() -> T:
             try:
@@ -72,7 +89,9 @@ class BoundedExecutor:
                 self._places.release()
 
         if not self._places.acquire(timeout=wait_s):
-            raise TimeoutError(f"{self._most} calls of this kind are already running, which is the limit")
+            raise TimeoutError(
+                f"{self._most} calls of this kind are already running, which is the limit"
+            )
         try:
             return start_thread(run)
         except RuntimeError:  # the machine has no thread left
@@ -80,7 +99,10 @@ class BoundedExecutor:
             raise
 
     def wait(self, function: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
-        """Return ``function(*args)``. Raises what it raises, and TimeoutError after ``limit_s`` seconds or if no place is free."""
+        """Return ``function(*args)``.
+
+        Raises what it raises, and TimeoutError after ``limit_s`` seconds or if no place is free.
+        """
         call = self.begin(function, *args)
         if not futures.wait([call], limit_s).done:
             raise TimeoutError(f"no answer within {limit_s:g} s")

@@ -1,4 +1,8 @@
-"""Clocks for deadlines. Setting the machine's time does not move them, and they count the time that the machine was suspended."""
+"""Clocks for deadlines.
+
+Setting the machine's time does not move them, and they count the time that the machine was
+suspended.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +25,12 @@ class SteadyClock:
 
 
 class StallDetector:
-    """Measure how long a watcher was not running, because the machine was busy or the process was stopped.
+    """Measure how long a watcher was not running, because the machine was busy or the process was
+    stopped.
 
-    Heartbeats may have arrived in that time, so it must not count toward any deadline. Call ``missed_s`` every ``tick_s`` seconds."""
+    Heartbeats may have arrived in that time, so it must not count toward any deadline. Call
+    ``missed_s`` every ``tick_s`` seconds.
+    """
 
     def __init__(self, tick_s: float) -> None:
         self._tick_s = tick_s

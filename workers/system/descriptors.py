@@ -1,4 +1,6 @@
-"""Move through folders by file descriptor, so that a job cannot swap anything between a check and its use."""
+"""Move through folders by file descriptor, so that a job cannot swap anything between a check and
+its use.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,10 @@ def descriptor_path(descriptor: int) -> Path:
 
 
 def mount_id(descriptor: int) -> int:
-    """Return the id of the mount that a file is on; 0 before Linux 5.8. Unlike ``st_dev``, it also tells bind mounts apart."""
+    """Return the id of the mount that a file is on; 0 before Linux 5.8.
+
+    Unlike ``st_dev``, it also tells bind mounts apart.
+    """
     answer = ctypes.create_string_buffer(_MOUNT_ID_IN_ANSWER.size)
     if _statx is not None:
         _statx(descriptor, b"", _AT_EMPTY_PATH | _AT_STATX_DONT_SYNC, _STATX_MNT_ID, answer)
@@ -48,7 +53,8 @@ def mount_id(descriptor: int) -> int:
 def open_resolved(path: Path) -> int:
     """Return a handle of a folder, and follow links only by their text. Raises OSError.
 
-    The kernel would follow ``/proc/PID/root`` into that process's own mounts, which any user can arrange. Its text is only ``/``.
+    The kernel would follow ``/proc/PID/root`` into that process's own mounts, which any user can
+    arrange. Its text is only ``/``.
     """
     try:
         return _open_without_links(path.absolute())
@@ -77,10 +83,13 @@ class _WalkLevel:
     waiting: list[str]
 
 
-def walk_bottom_up(top: int, list_names: Callable[[Path], list[str]] = os.listdir) -> Iterator[tuple[int, str]]:
-    """Yield (a handle of its folder, its name) for all below ``top``, a folder after its contents. Enters no link and no mount.
+def walk_bottom_up(
+    top: int, list_names: Callable[[Path], list[str]] = os.listdir
+) -> Iterator[tuple[int, str]]:
+    """Yield (a handle of its folder, its name) for all below ``top``, a folder after its contents.
 
-    A job chooses the depth, so this uses neither recursion nor a descriptor per level. Raises OSError, also if a folder moves meanwhile.
+    Enters no link and no mount. A job chooses the depth, so this uses neither recursion nor a
+    descriptor per level. Raises OSError, also if a folder moves meanwhile.
     """
     mount = mount_id(top)
     levels = [_WalkLevel("", os.fstat(top), list_names(descriptor_path(top)))]
@@ -88,19 +97,25 @@ def walk_bottom_up(top: int, list_names: Callable[[Path], list[str]] = os.listdi
         while levels[-1].waiting or len(levels) > 1:
             if not levels[-1].waiting:
                 finished = levels.pop()
-                if not _move(current, "..", mount) or not os.path.samestat(os.fstat(current), levels[-1].info):
+                if not _move(current, "..", mount) or not os.path.samestat(
+                    os.fstat(current), levels[-1].info
+                ):
                     raise OSError(f"the folder {finished.name!r} was moved meanwhile")
                 yield current, finished.name
                 continue
             name = levels[-1].waiting.pop()
             if _move(current, name, mount):
-                levels.append(_WalkLevel(name, os.fstat(current), list_names(descriptor_path(current))))
+                levels.append(
+                    _WalkLevel(name, os.fstat(current), list_names(descriptor_path(current)))
+                )
             else:
                 yield current, name
 
 
 def _move(current: int, name: str, mount: int) -> bool:
-    """Point ``current`` to its entry ``name``, and return True, if that is a folder on this mount."""
+    """Point ``current`` to its entry ``name``, and return True, if that is a folder on
+    this mount.
+    """
     try:
         folder = os.open(name, FOLDER_HANDLE, dir_fd=current)
     except (FileNotFoundError, NotADirectoryError):
@@ -128,7 +143,10 @@ def remove_contents(top: int) -> None:
 
 
 def _remove_leaves(folder: Path) -> list[str]:
-    """Unlock a folder, and remove its files and empty folders without holding their names. Return the names that are left."""
+    """Unlock a folder, and remove its files and empty folders without holding their names.
+
+    Return the names that are left.
+    """
     mode = folder.stat().st_mode
     if mode & stat.S_IRWXU != stat.S_IRWXU:
         with contextlib.suppress(OSError):
@@ -144,12 +162,16 @@ def _remove_leaves(folder: Path) -> list[str]:
 def change_owner(top: int, uid: int) -> None:
     """Give a folder to ``uid``, with all in it that its previous owner has. Raises OSError.
 
-    A hard link can bring any file into the folder. So other users' files stay theirs, and so do root's if they have another name.
+    A hard link can bring any file into the folder. So other users' files stay theirs, and so do
+    root's if they have another name.
     """
     previous = os.fstat(top).st_uid
     mount = mount_id(top)
     for folder, name in walk_bottom_up(top):
-        with contextlib.suppress(FileNotFoundError), closing_fd(os.open(name, HANDLE, dir_fd=folder)) as entry:
+        with (
+            contextlib.suppress(FileNotFoundError),
+            closing_fd(os.open(name, HANDLE, dir_fd=folder)) as entry,
+        ):
             info = os.fstat(entry)
             linked_by_root = previous == 0 and info.st_nlink > 1 and not stat.S_ISDIR(info.st_mode)
             if info.st_uid == previous and not linked_by_root and mount_id(entry) == mount:

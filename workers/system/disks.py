@@ -1,6 +1,7 @@
-"""Check whether a rank's folders have room. We ask the file system, because an error number may come from elsewhere or get lost.
+"""Check whether a rank's folders have room.
 
-Invariant: a file system that does not answer costs at most ANSWER_S.
+We ask the file system, because an error number may come from elsewhere or get lost. Invariant: a
+file system that does not answer costs at most ANSWER_S.
 """
 
 from __future__ import annotations
@@ -18,10 +19,14 @@ _looks = BoundedExecutor()
 
 
 def describe_full_disks(folders: Iterable[str]) -> str | None:
-    """Which of these folders has no room left, with the numbers, as a part of a sentence; None: all have some, or did not answer."""
+    """Which of these folders has no room left, with the numbers, as a part of a sentence; None: all
+    have some, or did not answer.
+    """
     found: list[str] = []
     with contextlib.suppress(TimeoutError):
-        _looks.wait(found.extend, filter(None, map(_problem, dict.fromkeys(folders))), limit_s=ANSWER_S)
+        _looks.wait(
+            found.extend, filter(None, map(_problem, dict.fromkeys(folders))), limit_s=ANSWER_S
+        )
     return "; ".join(found) or None
 
 

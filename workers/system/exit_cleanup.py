@@ -1,4 +1,6 @@
-"""A program that cleans up after the process that has started it, even if that process gives up root and is then killed."""
+"""A program that cleans up after the process that has started it, even if that process gives up
+root and is then killed.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +12,19 @@ from workers.system.processes import clean_up_group
 
 
 def sweep_at_exit(key: str) -> None:
-    """Remove the processes, folders and cgroups of the group ``key`` when this process ends. Raises OSError, SubprocessError."""
+    """Remove the processes, folders and cgroups of the group ``key`` when this process ends.
+
+    Raises OSError, SubprocessError.
+    """
     theirs, _ = os.pipe()  # our end stays open
     try:
-        subprocess.run([sys.executable, "-P", "-m", __name__, key], stdin=theirs, cwd="/", start_new_session=True, check=True)
+        subprocess.run(
+            [sys.executable, "-P", "-m", __name__, key],
+            stdin=theirs,
+            cwd="/",
+            start_new_session=True,
+            check=True,
+        )
     finally:
         os.close(theirs)
 

@@ -1,6 +1,7 @@
-"""Lets one thread of a root process use files with the rights of another user, as file servers do. See setfsuid(2).
+"""Lets one thread of a root process use files with the rights of another user, as file servers do.
 
-The kernel then checks each access, so no link, mount or race can get more. Other threads keep their rights.
+See setfsuid(2). The kernel then checks each access, so no link, mount or race can get more. Other
+threads keep their rights.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ class FileUser:
 
     @classmethod
     def from_uid(cls, uid: int) -> FileUser:
-        """Return the user with the groups of its account. Without an account, its only group has its own number."""
+        """Return the user with the groups of its account.
+
+        Without an account, its only group has its own number.
+        """
         try:
             account = pwd.getpwuid(uid)
         except KeyError:
@@ -46,9 +50,11 @@ def has_chosen_rights() -> bool:
 
 @contextlib.contextmanager
 def file_rights_of(user: FileUser | None) -> Iterator[None]:
-    """Use files as ``user`` in this thread. With None, or in a process that is not root, the rights stay. The outermost call decides.
+    """Use files as ``user`` in this thread.
 
-    Never await or leave a generator suspended inside: other work would get these rights. Raises PermissionError if root cannot switch.
+    With None, or in a process that is not root, the rights stay. The outermost call decides. Never
+    await or leave a generator suspended inside: other work would get these rights. Raises
+    PermissionError if root cannot switch.
     """
     with contextlib.ExitStack() as undo:
         if not has_chosen_rights():
@@ -69,7 +75,10 @@ def _switch_to(user: FileUser, undo: contextlib.ExitStack) -> None:
     current_uid = ctypes.c_uint(_libc.setfsuid(_ONLY_ASK)).value  # these calls report no errors
     current_gid = ctypes.c_uint(_libc.setfsgid(_ONLY_ASK)).value
     if not has_groups or (current_uid, current_gid) != (user.uid, user.gid):
-        raise PermissionError(f"the server cannot use files as user {user.uid}; give it the capabilities CAP_SETUID and CAP_SETGID")
+        raise PermissionError(
+            f"the server cannot use files as user {user.uid}; "
+            "give it the capabilities CAP_SETUID and CAP_SETGID"
+        )
 
 
 def _set_groups(groups: Sequence[int]) -> bool:

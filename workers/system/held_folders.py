@@ -9,7 +9,9 @@ from pathlib import Path
 
 
 class HeldFolders:
-    """Holds a shared lock on each folder. systemd-tmpfiles skips such a folder with all that is below it."""
+    """Holds a shared lock on each folder. systemd-tmpfiles skips such a folder with all that is
+    below it.
+    """
 
     def __init__(self) -> None:
         self._descriptors: dict[Path, int] = {}
@@ -19,12 +21,18 @@ class HeldFolders:
         self.release()
         for folder in set(folders):
             with contextlib.suppress(OSError):
-                self._descriptors[folder] = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+                self._descriptors[folder] = os.open(
+                    folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+                )
                 fcntl.flock(self._descriptors[folder], fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def list_removed(self) -> list[Path]:
         """Return the folders that are gone, even if a new one has their name."""
-        return [folder for folder, descriptor in self._descriptors.items() if not is_same_file(folder, os.fstat(descriptor))]
+        return [
+            folder
+            for folder, descriptor in self._descriptors.items()
+            if not is_same_file(folder, os.fstat(descriptor))
+        ]
 
     def release(self) -> None:
         while self._descriptors:

@@ -8,7 +8,10 @@ ENTRY_BYTES = 128  # of a small object that holds the strings
 
 
 class ListTooLarge(OSError):
-    """A listing exceeds its budget. It is an OSError, so that callers do not treat the data as damaged."""
+    """A listing exceeds its budget.
+
+    It is an OSError, so that callers do not treat the data as damaged.
+    """
 
 
 def estimate_size(*strings: str) -> int:
@@ -28,4 +31,7 @@ class MemoryBudget:
         """Count one entry with these strings. Raises ListTooLarge."""
         self._used += estimate_size(*strings)
         if self._used > self._limit:
-            raise ListTooLarge(f"listing {self._url} needs more than {self._limit >> 20} MiB of memory; remove files there")
+            raise ListTooLarge(
+                f"listing {self._url} needs more than {self._limit >> 20} MiB of memory; "
+                "remove files there"
+            )

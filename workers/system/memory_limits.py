@@ -1,6 +1,7 @@
-"""Enforces a job's memory on a node with a cgroup, v1 or v2. Its agent joins it as root, so no process of the job can leave it.
+"""Enforces a job's memory on a node with a cgroup, v1 or v2.
 
-The warm launchers of a Unix user outlive its jobs, so they share a cgroup of their own.
+Its agent joins it as root, so no process of the job can leave it. The warm launchers of a Unix user
+outlive its jobs, so they share a cgroup of their own.
 """
 
 from __future__ import annotations
@@ -27,13 +28,19 @@ REMOVE_S = 2.0
 
 
 class CgroupHandle:
-    """Moves processes into a cgroup, also after this process has given up root. Methods raise OSError."""
+    """Moves processes into a cgroup, also after this process has given up root.
+
+    Methods raise OSError.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._descriptor = os.open(folder / PROCESSES, os.O_WRONLY)
 
     def add(self, pid: int) -> None:
-        """Move a process of this user. The kernel would accept any other too, and a job can choose the pid."""
+        """Move a process of this user.
+
+        The kernel would accept any other too, and a job can choose the pid.
+        """
         os.kill(pid, 0)
         os.write(self._descriptor, str(pid).encode())
 
@@ -47,10 +54,15 @@ class LauncherCgroups:
 
 
 def find_parent_cgroup() -> Path | None:
-    """Return the closest cgroup above this process whose children can have memory limits. In v2, that one has no processes itself."""
+    """Return the closest cgroup above this process whose children can have memory limits.
+
+    In v2, that one has no processes itself.
+    """
     for folder in find_memory_cgroups(os.getpid()):
         with contextlib.suppress(OSError):
-            if (folder / "memory.limit_in_bytes").exists() or "memory" in (folder / "cgroup.subtree_control").read_text().split():
+            if (folder / "memory.limit_in_bytes").exists() or "memory" in (
+                folder / "cgroup.subtree_control"
+            ).read_text().split():
                 return folder
     return None
 
@@ -64,7 +76,10 @@ def find_cgroup_problem() -> str | None:
 
 
 def limit_job(mark: str, limit_bytes: int, uid: int) -> LauncherCgroups:
-    """Move this process into the cgroup of a node of a group. The limit includes its files in shared memory. Raises OSError."""
+    """Move this process into the cgroup of a node of a group.
+
+    The limit includes its files in shared memory. Raises OSError.
+    """
     above = find_parent_cgroup()
     if above is None:
         raise OSError(find_cgroup_problem())
@@ -97,11 +112,19 @@ def remove_cgroup(folder: Path) -> None:
 def warm_cgroups() -> dict[int, Path]:
     """Return the cgroups of warm launchers by uid. Empty unless we are root."""
     above = find_parent_cgroup() if os.geteuid() == 0 else None
-    return {} if above is None else {int(folder.suffix[1:]): folder for folder in above.glob(f"{WARM_PREFIX}*")}
+    return (
+        {}
+        if above is None
+        else {int(folder.suffix[1:]): folder for folder in above.glob(f"{WARM_PREFIX}*")}
+    )
 
 
 def expire_warm_cgroups(memory_is_short: bool) -> None:
-    """End the warm launchers of users who had no job here for WARM_IDLE_S, or of all users if memory is short. Raises OSError."""
+    """End the warm launchers of users who had no job here for WARM_IDLE_S, or of all users if
+    memory is short.
+
+    Raises OSError.
+    """
     busy = set()
     for pid, _ in list_cgroup_processes():
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -116,7 +139,11 @@ def expire_warm_cgroups(memory_is_short: bool) -> None:
 def list_job_cgroups() -> dict[str, Path]:
     """Return the cgroups of jobs by mark. Empty unless we are root."""
     above = find_parent_cgroup() if os.geteuid() == 0 else None
-    return {} if above is None else {folder.name.removeprefix(PREFIX): folder for folder in above.glob(f"{PREFIX}job-*")}
+    return (
+        {}
+        if above is None
+        else {folder.name.removeprefix(PREFIX): folder for folder in above.glob(f"{PREFIX}job-*")}
+    )
 
 
 def list_cgroup_processes() -> Iterator[tuple[int, str]]:

@@ -1,4 +1,7 @@
-"""Wraps code for Ray, and runs tasks on machines without their agents. Ray is imported late, because it reads its settings then."""
+"""Wraps code for Ray, and runs tasks on machines without their agents.
+
+Ray is imported late, because it reads its settings then.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ from workers.contract.machines import LOOPBACK
 
 @lru_cache(maxsize=16)
 def make_remote(code: Callable[..., Any]) -> Any:
-    """Wrap a class or a function for Ray, once. Ray keeps each new wrapper for good, in this process and on its head."""
+    """Wrap a class or a function for Ray, once.
+
+    Ray keeps each new wrapper for good, in this process and on its head.
+    """
     import ray
 
     return ray.remote(code)
@@ -20,8 +26,14 @@ def make_remote(code: Callable[..., Any]) -> Any:
 def cleanup_site(raw: Mapping[str, Any]) -> str:
     """Name the processes and the shared memory that an entry of ``ray.nodes()`` can clean up.
 
-    Each container has its own, even if it shares its machine's name and address. Only the nodes of a local cluster share them."""
-    return LOOPBACK if raw["NodeManagerAddress"] == LOOPBACK else f"{raw['NodeName']} ({raw['NodeID'][:12]})"
+    Each container has its own, even if it shares its machine's name and address. Only the nodes of
+    a local cluster share them.
+    """
+    return (
+        LOOPBACK
+        if raw["NodeManagerAddress"] == LOOPBACK
+        else f"{raw['NodeName']} ({raw['NodeID'][:12]})"
+    )
 
 
 def list_cleanup_sites() -> dict[str, str]:
@@ -32,17 +44,30 @@ def list_cleanup_sites() -> dict[str, str]:
 
 
 def find_successors(nodes: Sequence[Mapping[str, Any]], node_id: str) -> list[str]:
-    """Return the ids of the living ``nodes`` that may see a node's files: itself, or else the workers with its address or host name."""
+    """Return the ids of the living ``nodes`` that may see a node's files: itself, or else the
+    workers with its address or host name.
+    """
     old = next((node for node in nodes if node["NodeID"] == node_id), None)
     if old is None or old["Alive"]:
         return [node_id] if old else []
     workers = (node for node in nodes if node["Alive"] and "CPU" in node["Resources"])
-    return [node["NodeID"] for node in workers if any(node[key] == old[key] for key in ("NodeManagerAddress", "NodeManagerHostname"))]
+    return [
+        node["NodeID"]
+        for node in workers
+        if any(node[key] == old[key] for key in ("NodeManagerAddress", "NodeManagerHostname"))
+    ]
 
 
 def start_on_node(node_id: str, function: Callable[..., Any], *args: Any) -> Any:
-    """Start ``function(*args)`` on this node, even if all its CPUs are reserved. Return Ray's reference. A failed task is not repeated."""
+    """Start ``function(*args)`` on this node, even if all its CPUs are reserved.
+
+    Return Ray's reference. A failed task is not repeated.
+    """
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     there = NodeAffinitySchedulingStrategy(node_id, soft=False)
-    return make_remote(function).options(num_cpus=0, max_retries=0, scheduling_strategy=there).remote(*args)
+    return (
+        make_remote(function)
+        .options(num_cpus=0, max_retries=0, scheduling_strategy=there)
+        .remote(*args)
+    )

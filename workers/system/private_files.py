@@ -35,8 +35,13 @@ def private_opener(path: str, flags: int) -> int:
 
 
 def replace_private(path: Path, content: bytes) -> None:
-    """Replace a file in a private folder atomically and durably. Only its owner can read it. Raises OSError."""
-    write_atomically(path, content, draft=path.with_name(f"{path.name}.tmp"), mode=0o600, fsync=True)
+    """Replace a file in a private folder atomically and durably.
+
+    Only its owner can read it. Raises OSError.
+    """
+    write_atomically(
+        path, content, draft=path.with_name(f"{path.name}.tmp"), mode=0o600, fsync=True
+    )
     folder = os.open(path.parent, os.O_RDONLY)
     try:
         with suppress(OSError):  # not every file system can sync a folder
@@ -47,7 +52,10 @@ def replace_private(path: Path, content: bytes) -> None:
 
 @contextlib.contextmanager
 def lock_file(path: Path) -> Iterator[bool]:
-    """Lock ``path`` until the context ends, and create it if needed. Yield False at once if another process holds the lock."""
+    """Lock ``path`` until the context ends, and create it if needed.
+
+    Yield False at once if another process holds the lock.
+    """
     with open(path, "a+b", opener=private_opener) as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -59,13 +67,20 @@ def lock_file(path: Path) -> Iterator[bool]:
 
 
 def make_private(folder: Path) -> None:
-    """Make a folder that only its owner can enter, or restrict an existing one. Use it where others can write and guess the name, as in
+    """Make a folder that only its owner can enter, or restrict an existing one.
+
+    Use it where others can write and guess the name, as in
     /tmp.
 
-    Raises PermissionError if another user owns it. Root takes its standard names back instead."""
+    Raises PermissionError if another user owns it. Root takes its standard names back instead.
+    """
     with contextlib.suppress(OSError):  # watchers call this several times per second
         found = os.lstat(folder)
-        if stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not found.st_mode & OTHERS:
+        if (
+            stat.S_ISDIR(found.st_mode)
+            and found.st_uid == os.geteuid()
+            and not found.st_mode & OTHERS
+        ):
             return
     if os.geteuid() == 0 and folder.name.startswith(ROOTS_PREFIX):
         claim_folder(folder, 0, os.getegid())
@@ -80,7 +95,9 @@ def make_private(folder: Path) -> None:
 def claim_folder(folder: Path, uid: int, gid: int) -> None:
     """As root, create a private folder for a user, if all users can write above it. Raises OSError.
 
-    What another user has put there becomes ``NAME.taken-*``. The name is never free meanwhile, or that user could take it again."""
+    What another user has put there becomes ``NAME.taken-*``. The name is never free meanwhile, or
+    that user could take it again.
+    """
     if not (folder.parent.is_dir() and folder.parent.stat().st_mode & 0o002):
         return
     with contextlib.suppress(FileNotFoundError):
@@ -104,7 +121,12 @@ def claim_folder(folder: Path, uid: int, gid: int) -> None:
 
 
 def _rename(source: Path, target: Path, flag: int) -> None:
-    if ctypes.CDLL(None, use_errno=True).renameat2(_AT_FDCWD, bytes(source), _AT_FDCWD, bytes(target), flag) == 0:
+    if (
+        ctypes.CDLL(None, use_errno=True).renameat2(
+            _AT_FDCWD, bytes(source), _AT_FDCWD, bytes(target), flag
+        )
+        == 0
+    ):
         return
     number = ctypes.get_errno()
     if number not in (errno.EINVAL, errno.ENOSYS):
@@ -114,7 +136,10 @@ def _rename(source: Path, target: Path, flag: int) -> None:
 
 
 def ownership_problem(folder: Path) -> tuple[str, str] | None:
-    """Return why ``make_private`` would refuse this folder, and the remedy. None if it would not."""
+    """Return why ``make_private`` would refuse this folder, and the remedy.
+
+    None if it would not.
+    """
     if is_own_folder(folder) or not os.path.lexists(folder):
         return None
     return _explain_ownership(folder)
@@ -122,25 +147,37 @@ def ownership_problem(folder: Path) -> tuple[str, str] | None:
 
 def _explain_ownership(folder: Path) -> tuple[str, str]:
     what = "is not a folder" if is_own(folder) else f"belongs to {describe_owner(folder)}"
-    return f"{folder} {what}, so KeepStep cannot keep private files there", f"run `sudo rm -r {folder}`"
+    return (
+        f"{folder} {what}, so KeepStep cannot keep private files there",
+        f"run `sudo rm -r {folder}`",
+    )
 
 
 def explain_planted(job_folder: Path) -> str | None:
-    """Return why another user may have made a job's folder, with code of their own; None if it is safe.
+    """Return why another user may have made a job's folder, with code of their own; None if it is
+    safe.
 
-    Raises OSError. After FileNotFoundError, don't look again: that user could make the folder meanwhile."""
+    Raises OSError. After FileNotFoundError, don't look again: that user could make the folder
+    meanwhile.
+    """
     trusted = (os.geteuid(), 0, SQUASHED_ROOT) if os.geteuid() == 0 else (os.geteuid(), 0)
     above = job_folder.parent.resolve()
     opened = [folder for folder in (above, *above.parents) if folder.stat().st_mode & 0o002]
     if opened:
         for folder in (job_folder, above) if above in opened else (job_folder,):
             if folder.lstat().st_uid not in trusted:
-                return f"all users can write in {opened[0]}, and {folder} belongs to {describe_owner(folder)}"
+                return (
+                    f"all users can write in {opened[0]}, and {folder} belongs to "
+                    f"{describe_owner(folder)}"
+                )
     return None
 
 
 def make_storage_folder(folder: Path) -> None:
-    """Make a folder in storage and its missing parents. Only the owner can enter, and the group if it can write in the folder above."""
+    """Make a folder in storage and its missing parents.
+
+    Only the owner can enter, and the group if it can write in the folder above.
+    """
     if folder.is_dir():
         return
     make_storage_folder(folder.parent)
@@ -157,12 +194,18 @@ def make_storage_folder(folder: Path) -> None:
 
 
 def restricted_mode(folder: Path) -> int:
-    """Return the mode that ``make_storage_folder`` would have given an existing folder. Raises OSError."""
+    """Return the mode that ``make_storage_folder`` would have given an existing folder.
+
+    Raises OSError.
+    """
     return folder.stat().st_mode & ~OTHERS | (0o070 if _is_group_shared(folder.parent) else 0)
 
 
 def _is_group_shared(folder: Path) -> bool:
-    """Return whether the folder's group can write there but others cannot. That is never the default, so its owner chose it."""
+    """Return whether the folder's group can write there but others cannot.
+
+    That is never the default, so its owner chose it.
+    """
     return folder.stat().st_mode & 0o022 == 0o020
 
 
@@ -194,7 +237,10 @@ def describe_owner(path: Path) -> str:
 
 
 def remove_own(path: Path) -> None:
-    """Remove a file, a link, or a folder and its contents as far as possible. Follows no links and leaves other users' files alone."""
+    """Remove a file, a link, or a folder and its contents as far as possible.
+
+    Follows no links and leaves other users' files alone.
+    """
     if is_own_folder(path):
         shutil.rmtree(path, ignore_errors=True)
     elif is_own(path):
@@ -203,12 +249,23 @@ def remove_own(path: Path) -> None:
 
 
 def is_accessible(path: Path, to: int = OTHERS) -> bool:
-    """Return whether other users can reach ``path`` and have any permission on it. ``to``: OTHERS or STRANGERS."""
+    """Return whether other users can reach ``path`` and have any permission on it.
+
+    ``to``: OTHERS or STRANGERS.
+    """
     path = path.resolve()
-    return bool(path.stat().st_mode & to) and all(above.stat().st_mode & to & 0o111 for above in path.parents)
+    return bool(path.stat().st_mode & to) and all(
+        above.stat().st_mode & to & 0o111 for above in path.parents
+    )
 
 
 def find_unsafe_parent(path: Path) -> Path | None:
-    """Return a folder above ``path`` where every user can rename, and so replace, other users' folders; None if there is none."""
-    writable = (above for above in path.resolve().parents if above.stat().st_mode & (0o002 | stat.S_ISVTX) == 0o002)
+    """Return a folder above ``path`` where every user can rename, and so replace, other users'
+    folders; None if there is none.
+    """
+    writable = (
+        above
+        for above in path.resolve().parents
+        if above.stat().st_mode & (0o002 | stat.S_ISVTX) == 0o002
+    )
     return next((above for above in writable if is_accessible(above, STRANGERS)), None)

@@ -1,8 +1,9 @@
 """Find and end every process of a group, including orphans and daemons.
 
-Every process of a group inherits ``KEEPSTEP_GROUP=<job>.<attempt>.<node>@<owner>`` in its environment. We find processes in /proc by this
-mark, not by their parent, and never touch any others. The group's folders in shared memory and /tmp have the same name. The owner is the
-KeepStep installation that runs the job.
+Every process of a group inherits ``KEEPSTEP_GROUP=<job>.<attempt>.<node>@<owner>`` in its
+environment. We find processes in /proc by this mark, not by their parent, and never touch any
+others. The group's folders in shared memory and /tmp have the same name. The owner is the KeepStep
+installation that runs the job.
 """
 
 from __future__ import annotations
@@ -63,15 +64,23 @@ def node_mark(key: str, index: int, owner: str) -> str:
 
 
 def temporary_folder(mark: str) -> Path:
-    """Return the folder for temporary files of a node. Its name is short because Unix socket paths end at 107 bytes."""
+    """Return the folder for temporary files of a node.
+
+    Its name is short because Unix socket paths end at 107 bytes.
+    """
     return user_folder(TMP) / blake2b(os.fsencode(mark), digest_size=4).hexdigest()
 
 
 def container_folder(job: str) -> Path:
-    """Return the folder for a job's warm launchers in containers. They end with it, when nothing else of the job is left on this machine.
+    """Return the folder for a job's warm launchers in containers.
 
-    A running container gets no new mounts, so the temporary files of all attempts are in there too."""
-    return user_folder(TMP) / f"{CONTAINER_PREFIX}{blake2b(os.fsencode(job), digest_size=5).hexdigest()}"
+    They end with it, when nothing else of the job is left on this machine. A running container gets
+    no new mounts, so the temporary files of all attempts are in there too.
+    """
+    return (
+        user_folder(TMP)
+        / f"{CONTAINER_PREFIX}{blake2b(os.fsencode(job), digest_size=5).hexdigest()}"
+    )
 
 
 def container_temporary_folder(mark: str) -> Path:
@@ -80,10 +89,15 @@ def container_temporary_folder(mark: str) -> Path:
 
 
 def make_folders(mark: str) -> None:
-    """Make a node's folders in shared memory and for temporary files. A link beside the second one carries the node's mark.
+    """Make a node's folders in shared memory and for temporary files.
 
-    Raises OSError, with a remedy if another user owns the folder."""
-    for root, folder in ((user_folder(SHM), user_folder(SHM) / mark), (user_folder(TMP), temporary_folder(mark))):
+    A link beside the second one carries the node's mark. Raises OSError, with a remedy if another
+    user owns the folder.
+    """
+    for root, folder in (
+        (user_folder(SHM), user_folder(SHM) / mark),
+        (user_folder(TMP), temporary_folder(mark)),
+    ):
         make_private(root)
         folder.mkdir(exist_ok=True, mode=0o700)
     with contextlib.suppress(FileExistsError):
@@ -91,14 +105,19 @@ def make_folders(mark: str) -> None:
 
 
 def record_group(mark: str) -> None:
-    """As root, note a node of a group where its Unix user cannot write. It is a leftover until ``clean_up_group``. Raises OSError."""
+    """As root, note a node of a group where its Unix user cannot write.
+
+    It is a leftover until ``clean_up_group``. Raises OSError.
+    """
     for root in (SHM, TMP):  # snapshots outlive the private /tmp of a systemd unit
         make_private(root)
         (root / mark).mkdir(exist_ok=True)
 
 
 def list_group_processes(key: str) -> list[int]:
-    """Return the pids of all living processes of a group ``<job>.<attempt>``, or of one of its nodes, except this process."""
+    """Return the pids of all living processes of a group ``<job>.<attempt>``, or of one of its
+    nodes, except this process.
+    """
     return sorted({pid for pid, mark in _marks() if pid != os.getpid() and _belongs(mark, key)})
 
 
@@ -107,7 +126,10 @@ def _belongs(mark: str, key: str) -> bool:
 
 
 def _marks() -> Iterator[tuple[int, str]]:
-    """Yield the pid and the mark of each process that has one. A process can clear its environment, but not leave its cgroup."""
+    """Yield the pid and the mark of each process that has one.
+
+    A process can clear its environment, but not leave its cgroup.
+    """
     yield from memory_limits.list_cgroup_processes()
     for pid in filter(str.isdigit, os.listdir("/proc")):
         mark = read_variable(int(pid), MARK)
@@ -116,7 +138,10 @@ def _marks() -> Iterator[tuple[int, str]]:
 
 
 def read_variable(pid: int, name: str) -> str | None:
-    """Return a variable with which a process has started. None if it has none of this name, is gone, or is closed to us."""
+    """Return a variable with which a process has started.
+
+    None if it has none of this name, is gone, or is closed to us.
+    """
     environment = bytearray(b"\0")
     with contextlib.suppress(OSError), _open_environment(pid) as file:
         while len(environment) < ENVIRONMENT_BYTES and (chunk := file.read(1 << 16)):
@@ -126,7 +151,10 @@ def read_variable(pid: int, name: str) -> str | None:
 
 
 def _open_environment(pid: int) -> BinaryIO:
-    """Raises OSError. In a container, root lacks CAP_SYS_PTRACE, so it must open the file as its owner."""
+    """Raises OSError.
+
+    In a container, root lacks CAP_SYS_PTRACE, so it must open the file as its owner.
+    """
     path = Path(f"/proc/{pid}/environ")
     try:
         return path.open("rb", buffering=0)
@@ -139,19 +167,26 @@ def _open_environment(pid: int) -> BinaryIO:
 
 
 def inodes_being_written(pids: Sequence[int]) -> dict[int, Path]:
-    """Return the inodes of the files that these processes have open for writing, each with its path."""
+    """Return the inodes of the files that these processes have open for writing, each with its
+    path.
+    """
     inodes = {}
     for pid in pids:
         with contextlib.suppress(OSError):
             for link in Path(f"/proc/{pid}/fd").iterdir():
                 with contextlib.suppress(OSError):
-                    if link.lstat().st_mode & stat.S_IWUSR and stat.S_ISREG((info := link.stat()).st_mode):
+                    if link.lstat().st_mode & stat.S_IWUSR and stat.S_ISREG(
+                        (info := link.stat()).st_mode
+                    ):
                         inodes[info.st_ino] = link.readlink()
     return inodes
 
 
 def end_group(key: str, wait_s: float = 5.0) -> list[int]:
-    """Send SIGKILL to all processes of a group until none is left. Returns the pids that are still alive after ``wait_s`` seconds."""
+    """Send SIGKILL to all processes of a group until none is left.
+
+    Returns the pids that are still alive after ``wait_s`` seconds.
+    """
     deadline = time.monotonic() + wait_s
     while left := list_group_processes(key) or _search_again(key):
         if time.monotonic() > deadline:
@@ -169,23 +204,34 @@ def _search_again(key: str) -> list[int]:
 
 
 def remove_folders(key: str, keep_snapshots: bool = False) -> None:
-    """Remove the folders of a group ``<job>.<attempt>``, or of one of its nodes, from shared memory and temporary files.
+    """Remove the folders of a group ``<job>.<attempt>``, or of one of its nodes, from shared memory
+    and temporary files.
 
-    Once the job has no processes left, also remove what its scripts left in shared memory under the job's id. Retries for REMOVE_TIMEOUT_S,
-    because a file created during the removal keeps its folder alive.
+    Once the job has no processes left, also remove what its scripts left in shared memory under the
+    job's id. Retries for REMOVE_TIMEOUT_S, because a file created during the removal keeps its
+    folder alive.
 
-    ``keep_snapshots``: the folders in shared memory stay for the next attempt, and with them the job's working directory."""
+    ``keep_snapshots``: the folders in shared memory stay for the next attempt, and with them the
+    job's working directory.
+    """
     deadline = time.monotonic() + REMOVE_TIMEOUT_S
     job = key.partition(".")[0]
     ours = re.fullmatch(JOB, job) is not None  # a shorter name could match files of others
     for left in SHARED.glob(f"*{job}*") if ours and not list_group_processes(job) else ():
         remove_own(left)
     roots = [root for root in _roots() if not (keep_snapshots and root == user_folder(SHM))]
-    while found := [one for root in roots for one in (root / key, *root.glob(f"{key}[.@]*")) if one.exists() or one.is_symlink()]:
+    while found := [
+        one
+        for root in roots
+        for one in (root / key, *root.glob(f"{key}[.@]*"))
+        if one.exists() or one.is_symlink()
+    ]:
         for folder in found:
             if folder.is_symlink():
                 remove_own(container_temporary_folder(folder.name))
-            shutil.rmtree(temporary_folder(folder.name) if folder.is_symlink() else folder, ignore_errors=True)
+            shutil.rmtree(
+                temporary_folder(folder.name) if folder.is_symlink() else folder, ignore_errors=True
+            )
             if folder.is_symlink() and not folder.exists():
                 folder.unlink(missing_ok=True)
         if time.monotonic() > deadline:
@@ -198,38 +244,58 @@ def remove_folders(key: str, keep_snapshots: bool = False) -> None:
 
 
 def remove_home(key: str) -> None:
-    """Remove the working directory of a job with an object store. All its nodes on this machine share it. ``key`` begins with its id."""
+    """Remove the working directory of a job with an object store.
+
+    All its nodes on this machine share it. ``key`` begins with its id.
+    """
     if re.fullmatch(JOB, job := key.partition(".")[0]) and is_own_folder(user_folder(USERS_TMP)):
         remove_own(user_folder(USERS_TMP) / job)
 
 
 def _roots() -> list[Path]:
-    """Return the folders that contain those of all groups, if they are ours. They stay when empty: another user could take a free name."""
+    """Return the folders that contain those of all groups, if they are ours.
+
+    They stay when empty: another user could take a free name.
+    """
     return [root for root in (user_folder(SHM), user_folder(TMP)) if is_own_folder(root)]
 
 
 def _remove_isolated(key: str, keep_snapshots: bool) -> None:
-    """As root, remove what the groups of Unix users have left. Each user removes its own files, so its links cannot mislead root."""
-    for folder in (folder for mark, folder in memory_limits.list_job_cgroups().items() if _belongs(mark, key)):
+    """As root, remove what the groups of Unix users have left.
+
+    Each user removes its own files, so its links cannot mislead root.
+    """
+    for folder in (
+        folder for mark, folder in memory_limits.list_job_cgroups().items() if _belongs(mark, key)
+    ):
         memory_limits.remove_cgroup(folder)
     job = key.partition(".")[0]
-    is_over = re.fullmatch(JOB, job) is not None and not list_group_processes(job) and not keep_snapshots
+    is_over = (
+        re.fullmatch(JOB, job) is not None and not list_group_processes(job) and not keep_snapshots
+    )
     in_memory = {} if keep_snapshots else list_user_folders(SHM)
     for root, uid in (in_memory | list_user_folders(TMP) | list_user_folders(USERS_TMP)).items():
         with contextlib.suppress(OSError):  # the user can replace its folder at any moment
             marks = list(root.glob(f"{key}[.@]*"))
             paths = [*marks, *(root / temporary_folder(mark.name).name for mark in marks)]
-            remove_as_user(uid, [*paths, root / job, *SHARED.glob(f"*{job}*")] if is_over else paths)
+            remove_as_user(
+                uid, [*paths, root / job, *SHARED.glob(f"*{job}*")] if is_over else paths
+            )
 
 
 def leftover_groups(owner: str) -> set[str]:
-    """Return the groups (``<job>.<attempt>``) of an owner that still have processes, shared memory or temporary files on this machine.
+    """Return the groups (``<job>.<attempt>``) of an owner that still have processes, shared memory
+    or temporary files on this machine.
 
-    A job cannot start while it has leftovers. So the folders and processes of other users do not count: they could name any job."""
+    A job cannot start while it has leftovers. So the folders and processes of other users do not
+    count: they could name any job.
+    """
     names = [folder.name for root in _roots() for folder in root.glob("job-*")]
     names += [mark for pid, mark in _marks() if _is_own_process(pid)]
     names += memory_limits.list_job_cgroups()
-    return {match[1] for name in names if (match := _NODE_MARK.fullmatch(name)) and match[2] == owner}
+    return {
+        match[1] for name in names if (match := _NODE_MARK.fullmatch(name)) and match[2] == owner
+    }
 
 
 def _is_own_process(pid: int) -> bool:
@@ -240,7 +306,10 @@ def _is_own_process(pid: int) -> bool:
 
 
 def clean_up_group(key: str, keep_snapshots: bool = False) -> list[int]:
-    """End a group's processes on this machine and remove its folders. Returns the pids that did not end."""
+    """End a group's processes on this machine and remove its folders.
+
+    Returns the pids that did not end.
+    """
     left = end_group(key)
     remove_folders(key, keep_snapshots)
     _remove_isolated(key, keep_snapshots)

@@ -1,7 +1,8 @@
 """Undo what Ray changes in its workers, because ranks would inherit it.
 
-Ray makes the kernel kill its workers first when memory runs out, and may lower their priority. The raylet still has the normal values.
-The agent uses them too: with a higher score than its ranks, it would be killed in their place.
+Ray makes the kernel kill its workers first when memory runs out, and may lower their priority. The
+raylet still has the normal values. The agent uses them too: with a higher score than its ranks, it
+would be killed in their place.
 """
 
 from __future__ import annotations
@@ -15,15 +16,22 @@ RAYLET_PID = "RAY_RAYLET_PID"  # Ray sets it in each worker
 
 
 def find_raylet() -> int:
-    """In a Ray worker, return the pid of its raylet. A worker template may stand between the two."""
+    """In a Ray worker, return the pid of its raylet.
+
+    A worker template may stand between the two.
+    """
     return int(os.environ.get(RAYLET_PID) or os.getppid())
 
 
 def copy_parent_settings(pid: int = 0, with_limits: bool = True) -> None:
-    """Give ``pid`` (0: this process) the raylet's out-of-memory score, niceness and limits, as far as the kernel permits."""
+    """Give ``pid`` (0: this process) the raylet's out-of-memory score, niceness and limits, as far
+    as the kernel permits.
+    """
     raylet = find_raylet()
     with contextlib.suppress(OSError):
-        Path(f"/proc/{pid or 'self'}/oom_score_adj").write_text(Path(f"/proc/{raylet}/oom_score_adj").read_text())
+        Path(f"/proc/{pid or 'self'}/oom_score_adj").write_text(
+            Path(f"/proc/{raylet}/oom_score_adj").read_text()
+        )
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, pid, os.getpriority(os.PRIO_PROCESS, raylet))
     if not with_limits:

@@ -1,10 +1,12 @@
 """Certificates for Ray's mutual TLS, which every holder of Ray's token can issue for itself.
 
-Without TLS, Ray sends its token to whoever listens on the port of a process that has ended. The key of the certificate authority is derived
-from the token, so machines need to share nothing else, and only a process that has the token can pass for one of Ray.
+Without TLS, Ray sends its token to whoever listens on the port of a process that has ended. The key
+of the certificate authority is derived from the token, so machines need to share nothing else, and
+only a process that has the token can pass for one of Ray.
 
-Ray reads the files again for each connection that it opens. A job could lead its agent to any file that the agent can read. So agents and
-coordinators change to a client certificate before they give up root. It cannot accept connections, and is useless without the token.
+Ray reads the files again for each connection that it opens. A job could lead its agent to any file
+that the agent can read. So agents and coordinators change to a client certificate before they give
+up root. It cannot accept connections, and is useless without the token.
 """
 
 from __future__ import annotations
@@ -48,7 +50,10 @@ def needs_certificate() -> bool:
 
 
 def uses_derived_authority() -> bool:
-    """Return whether this process's Ray uses TLS with the authority that is derived from its token. Raises OSError."""
+    """Return whether this process's Ray uses TLS with the authority that is derived from its token.
+
+    Raises OSError.
+    """
     if not (is_enabled() and is_token_required()):
         return False
     trusted = x509.load_pem_x509_certificates(Path(os.environ[AUTHORITY_FILE]).read_bytes())
@@ -59,16 +64,27 @@ def list_local_hosts() -> set[str]:
     """Return the names and addresses of this machine."""
     hosts = {*LOOPBACK_HOSTS, socket.gethostname()}
     for addresses in psutil.net_if_addrs().values():
-        hosts.update(one.address.partition("%")[0] for one in addresses if one.family in (socket.AF_INET, socket.AF_INET6))
+        hosts.update(
+            one.address.partition("%")[0]
+            for one in addresses
+            if one.family in (socket.AF_INET, socket.AF_INET6)
+        )
     return hosts
 
 
 def issue_pem(token: str, hosts: Iterable[str] = ()) -> bytes:
     """Return a new private key, its certificate and the authority's certificate, as PEM.
 
-    ``hosts``: the names and addresses under which the holder may accept connections. Without any, it can only open them."""
+    ``hosts``: the names and addresses under which the holder may accept connections. Without any,
+    it can only open them.
+    """
     authority_key = _authority_key(token)
-    authority = _sign(authority_key, _AUTHORITY_NAME, authority_key, [x509.BasicConstraints(ca=True, path_length=0)])
+    authority = _sign(
+        authority_key,
+        _AUTHORITY_NAME,
+        authority_key,
+        [x509.BasicConstraints(ca=True, path_length=0)],
+    )
 
     extensions: list[x509.ExtensionType] = [x509.BasicConstraints(ca=False, path_length=None)]
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -80,7 +96,11 @@ def issue_pem(token: str, hosts: Iterable[str] = ()) -> bytes:
 
     key = ec.generate_private_key(ec.SECP256R1())
     certificate = _sign(authority_key, _PROCESS_NAME, key, extensions)
-    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate + authority
+    return (
+        key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        + certificate
+        + authority
+    )
 
 
 def write_pem(path: Path, pem: bytes) -> Path:
@@ -92,7 +112,10 @@ def write_pem(path: Path, pem: bytes) -> Path:
 
 
 def hold_pem(pem: bytes) -> Path:
-    """Keep a PEM file in this process's memory. Return a path that works only here, also after a switch of users. Raises OSError."""
+    """Keep a PEM file in this process's memory.
+
+    Return a path that works only here, also after a switch of users. Raises OSError.
+    """
     descriptor = os.memfd_create("ray-tls")
     os.write(descriptor, pem)
     # Or a job's link could make its agent write another authority there.
@@ -106,9 +129,11 @@ def tls_variables(pem_path: Path) -> dict[str, str]:
 
 
 def use_client_certificate(token: str) -> None:
-    """Make this worker of Ray open its later connections with a client certificate. Its server keeps its own. Raises OSError.
+    """Make this worker of Ray open its later connections with a client certificate.
 
-    Call this before the worker makes calls or receives an actor's handle: Ray's settings have no lock."""
+    Its server keeps its own. Raises OSError. Call this before the worker makes calls or receives an
+    actor's handle: Ray's settings have no lock.
+    """
     from ray._raylet import Config  # type: ignore[attr-defined]
 
     os.environ.update(tls_variables(hold_pem(issue_pem(token))))
@@ -129,11 +154,18 @@ def alternative_name(host: str) -> x509.GeneralName:
 
 
 def _sign(
-    authority_key: ec.EllipticCurvePrivateKey, subject: x509.Name, key: ec.EllipticCurvePrivateKey, extensions: Sequence[x509.ExtensionType]
+    authority_key: ec.EllipticCurvePrivateKey,
+    subject: x509.Name,
+    key: ec.EllipticCurvePrivateKey,
+    extensions: Sequence[x509.ExtensionType],
 ) -> bytes:
     builder = x509.CertificateBuilder().serial_number(x509.random_serial_number())
-    builder = builder.issuer_name(_AUTHORITY_NAME).subject_name(subject).public_key(key.public_key())
+    builder = (
+        builder.issuer_name(_AUTHORITY_NAME).subject_name(subject).public_key(key.public_key())
+    )
     builder = builder.not_valid_before(_VALID_FROM).not_valid_after(_VALID_UNTIL)
     for extension in extensions:
-        builder = builder.add_extension(extension, critical=isinstance(extension, x509.BasicConstraints))
+        builder = builder.add_extension(
+            extension, critical=isinstance(extension, x509.BasicConstraints)
+        )
     return builder.sign(authority_key, hashes.SHA256()).public_bytes(Encoding.PEM)

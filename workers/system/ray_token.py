@@ -1,4 +1,7 @@
-"""Ray's token, and the keys that are derived from it. Whoever has the token can run programs as the user of Ray."""
+"""Ray's token, and the keys that are derived from it.
+
+Whoever has the token can run programs as the user of Ray.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ def is_token_required() -> bool:
 
 
 def find_token_file() -> Path | None:
-    """Return the file in which Ray looks for its token. None if the environment has the token itself."""
+    """Return the file in which Ray looks for its token.
+
+    None if the environment has the token itself.
+    """
     if os.environ.get(TOKEN):
         return None
     return Path(os.environ.get(TOKEN_FILE) or "~/.ray/auth_token").expanduser().absolute()
@@ -28,5 +34,7 @@ def read_token() -> str:
 
 
 def derive_key(token: str, purpose: str) -> bytes:
-    """Return 32 bytes that every process of the cluster can compute before it gives up root, and no job."""
+    """Return 32 bytes that every process of the cluster can compute before it gives up root, and no
+    job.
+    """
     return hmac.digest(token.encode(), purpose.encode(), "sha256")

@@ -1,7 +1,8 @@
 """How a node announces its shutdown, and how groups answer. Both use Ray's key-value store.
 
-That store works without server, database and monitors, and a notice there outlasts its node. Writing needs Ray's token, so a job with a
-Unix user cannot forge one. A notice names one Ray node id, so it never applies to the machine's next start.
+That store works without server, database and monitors, and a notice there outlasts its node.
+Writing needs Ray's token, so a job with a Unix user cannot forge one. A notice names one Ray node
+id, so it never applies to the machine's next start.
 """
 
 from __future__ import annotations
@@ -21,8 +22,13 @@ class ShutdownNotices:
         self._client = client
 
     def announce(self, node_id: str, left_s: float) -> None:
-        """Say how long the node stays at most. Repeat it as time passes: clocks of different machines are never compared."""
-        self._client.internal_kv_put(node_id.encode(), str(left_s).encode(), True, _NODES, TIMEOUT_S)
+        """Say how long the node stays at most.
+
+        Repeat it as time passes: clocks of different machines are never compared.
+        """
+        self._client.internal_kv_put(
+            node_id.encode(), str(left_s).encode(), True, _NODES, TIMEOUT_S
+        )
 
     def read(self, node_ids: Iterable[str]) -> dict[str, float]:
         """Return the seconds left for those of the nodes that shut down, or have done so."""
@@ -30,7 +36,9 @@ class ShutdownNotices:
 
     def confirm_end(self, group_key: str, is_saved: bool) -> None:
         """Say that a group no longer needs its nodes, and whether storage has its newest state."""
-        self._client.internal_kv_put(group_key.encode(), b"saved" if is_saved else b"unsaved", True, _GROUPS, TIMEOUT_S)
+        self._client.internal_kv_put(
+            group_key.encode(), b"saved" if is_saved else b"unsaved", True, _GROUPS, TIMEOUT_S
+        )
 
     def read_ends(self, group_keys: Iterable[str]) -> dict[str, bool]:
         """Return ``is_saved`` for those of the groups that have confirmed their end."""

@@ -1,7 +1,8 @@
 """Makes an agent or a coordinator the Unix user of its job's project, for good.
 
-Everything that it starts or opens afterward has only that user's rights, so no link or path of the job can lead it to other files. It
-keeps its connection to Ray. The job runs as the same user, but the kernel keeps it out of this process's memory and environment.
+Everything that it starts or opens afterward has only that user's rights, so no link or path of the
+job can lead it to other files. It keeps its connection to Ray. The job runs as the same user, but
+the kernel keeps it out of this process's memory and environment.
 """
 
 from __future__ import annotations
@@ -51,14 +52,21 @@ OF_ROOT = (
 )
 # They stay, or builds would take packages of the same names from the public index.
 OF_INDEXES = ("UV_", "PIP_")
-LOGINS = {"AWS_CONFIG_FILE": ".aws/config", "AWS_SHARED_CREDENTIALS_FILE": ".aws/credentials", "CLOUDSDK_CONFIG": ".config/gcloud"}
+LOGINS = {
+    "AWS_CONFIG_FILE": ".aws/config",
+    "AWS_SHARED_CREDENTIALS_FILE": ".aws/credentials",
+    "CLOUDSDK_CONFIG": ".config/gcloud",
+}
 # Below /dev.
 DEVICES = ("nvidia*", "kfd", "dri/renderD*", "infiniband/uverbs*", "infiniband/rdma_cm")
 # Modules are imported on first use, and ranks run this Python.
 CODE_FOLDERS = (Path(os.__file__).parent, Path(sys.prefix), Path(__file__).parent)
 MOVE_CODE = "install Python and KeepStep where all users can read them, such as /opt/keepstep"
 MOVE_STORAGE = "move the storage to a folder such as /srv/keepstep, and set KEEPSTEP_STORAGE to it"
-TURN_ON_TLS = "start `keepstep head`, `keepstep worker` and the server with RAY_USE_TLS=1, and without RAY_TLS_* variables"
+TURN_ON_TLS = (
+    "start `keepstep head`, `keepstep worker` and the server with RAY_USE_TLS=1, "
+    "and without RAY_TLS_* variables"
+)
 _suffix = ""
 
 
@@ -77,11 +85,17 @@ def folder_of_user(folder: Path, uid: int) -> Path:
 
 
 def list_user_folders(folder: Path) -> dict[Path, int]:
-    """Return what ``user_folder`` has made of this folder for the users of projects, each with its user's id. Empty unless we are root."""
+    """Return what ``user_folder`` has made of this folder for the users of projects, each with its
+    user's id.
+
+    Empty unless we are root.
+    """
     found = {}
     for path in folder.parent.glob(f"{folder.name}.[1-9]*") if os.geteuid() == 0 else ():
         with contextlib.suppress(OSError):
-            if stat.S_ISDIR((info := path.lstat()).st_mode) and path == folder_of_user(folder, info.st_uid):
+            if stat.S_ISDIR((info := path.lstat()).st_mode) and path == folder_of_user(
+                folder, info.st_uid
+            ):
                 found[path] = info.st_uid
     return found
 
@@ -91,9 +105,24 @@ def remove_as_user(uid: int, paths: Iterable[Path]) -> None:
     existing = [path for path in paths if os.path.lexists(path)]
     if existing:
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-            rights: dict[str, Any] = {"user": uid, "group": RESERVED_GROUP, "extra_groups": [], "env": {"PATH": os.defpath}, "cwd": "/"}
-            streams: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
-            subprocess.run(["rm", "-rf", "--", *existing], start_new_session=True, timeout=REMOVE_S, check=False, **rights, **streams)
+            rights: dict[str, Any] = {
+                "user": uid,
+                "group": RESERVED_GROUP,
+                "extra_groups": [],
+                "env": {"PATH": os.defpath},
+                "cwd": "/",
+            }
+            streams: dict[str, Any] = dict.fromkeys(
+                ("stdin", "stdout", "stderr"), subprocess.DEVNULL
+            )
+            subprocess.run(
+                ["rm", "-rf", "--", *existing],
+                start_new_session=True,
+                timeout=REMOVE_S,
+                check=False,
+                **rights,
+                **streams,
+            )
 
 
 def find_user(name: str) -> pwd.struct_passwd:
@@ -101,48 +130,74 @@ def find_user(name: str) -> pwd.struct_passwd:
     try:
         account = pwd.getpwnam(name)
     except KeyError:
-        raise UserSwitchError(f"there is no user {name}; add it on the head and on every node, with the same id") from None
+        raise UserSwitchError(
+            f"there is no user {name}; add it on the head and on every node, with the same id"
+        ) from None
     if account.pw_uid == 0:
         raise UserSwitchError(f"{name} is root; choose a user without privileges")
     return account
 
 
 def make_account(name: str, uid: int, home: Path) -> pwd.struct_passwd:
-    """Return an account that the machine need not know. Its group has the same number. Raises CannotSwitch if another has that number."""
+    """Return an account that the machine need not know.
+
+    Its group has the same number. Raises CannotSwitch if another has that number.
+    """
     for kind, find in (("user", pwd.getpwuid), ("group", grp.getgrgid)):
         try:
             holder = find(uid)[0]
         except KeyError:
             continue
         if holder != name:
-            remedy = "ask an admin to give the project a `--unix-user`, and to set project_uids to a free range"
-            raise UserSwitchError(f"its id {uid} belongs to the {kind} {holder} on this machine; {remedy}")
+            remedy = (
+                "ask an admin to give the project a `--unix-user`, "
+                "and to set project_uids to a free range"
+            )
+            raise UserSwitchError(
+                f"its id {uid} belongs to the {kind} {holder} on this machine; {remedy}"
+            )
     return pwd.struct_passwd((name, "x", uid, uid, "", str(home), "/bin/sh"))
 
 
 def make_nobody() -> pwd.struct_passwd:
-    """Return an account without rights. As a constant, it would make Python 3.11 print a SystemError at exit."""
+    """Return an account without rights.
+
+    As a constant, it would make Python 3.11 print a SystemError at exit.
+    """
     return pwd.struct_passwd(("nobody", "x", 65534, NO_GROUP, "", "/nonexistent", ""))
 
 
 def device_groups(folder: Path = Path("/dev")) -> set[int]:
-    """Return the groups that a user needs to open this machine's GPUs and RDMA devices, except root's. Raises OSError."""
+    """Return the groups that a user needs to open this machine's GPUs and RDMA devices, except
+    root's.
+
+    Raises OSError.
+    """
     devices = [path.stat() for pattern in DEVICES for path in folder.glob(pattern)]
     return {device.st_gid for device in devices if device.st_mode & 0o022 == 0o020} - {0}
 
 
 def check_ray(name: str) -> None:
-    """Raise CannotSwitch unless this process may switch to a user, and that would keep a job out of Ray."""
+    """Raise CannotSwitch unless this process may switch to a user, and that would keep a job out of
+    Ray.
+    """
     if os.geteuid() != 0:
-        raise UserSwitchError(f"Ray does not run as root, so it cannot switch to {name}; start KeepStep as root on every node")
+        raise UserSwitchError(
+            f"Ray does not run as root, so it cannot switch to {name}; "
+            "start KeepStep as root on every node"
+        )
     if not is_token_required():
         raise UserSwitchError(
-            f"Ray has no token, so {name} could run programs as root; set RAY_AUTH_MODE=token and {TOKEN} on all machines"
+            f"Ray has no token, so {name} could run programs as root; "
+            f"set RAY_AUTH_MODE=token and {TOKEN} on all machines"
         )
 
 
 def choose_umask(folder: Path) -> bool:
-    """Return whether ``folder`` is shared with the server's group. Then let that group read and delete our files. Raises OSError."""
+    """Return whether ``folder`` is shared with the server's group.
+
+    Then let that group read and delete our files. Raises OSError.
+    """
     shared = folder.parent.stat().st_mode & 0o022 == 0o020
     if shared:
         os.umask(0o007)
@@ -150,7 +205,10 @@ def choose_umask(folder: Path) -> bool:
 
 
 def hand_over_folder(folder: Path, account: pwd.struct_passwd) -> None:
-    """Create a folder for the user, or make it the owner of all in it. Only call this where users cannot write above. Raises OSError."""
+    """Create a folder for the user, or make it the owner of all in it.
+
+    Only call this where users cannot write above. Raises OSError.
+    """
     shared = choose_umask(folder)
     folder.mkdir(mode=0o770 if shared else 0o700, exist_ok=True)
     with closing_fd(os.open(folder, FOLDER_HANDLE)) as handle:
@@ -159,7 +217,10 @@ def hand_over_folder(folder: Path, account: pwd.struct_passwd) -> None:
 
 
 def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> None:
-    """Give up root in all threads. Raises OSError, and CannotSwitch if the user can read Ray's token."""
+    """Give up root in all threads.
+
+    Raises OSError, and CannotSwitch if the user can read Ray's token.
+    """
     global _suffix
     uid = account.pw_uid
     gid = account.pw_gid
@@ -177,13 +238,18 @@ def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> 
     _suffix = f".{uid}"
     _replace_logins(account)
     if token_file and os.access(token_file, os.R_OK):
-        raise UserSwitchError(f"{account.pw_name} can read Ray's token, and so run programs as root; run `chmod 600 {token_file}`")
+        raise UserSwitchError(
+            f"{account.pw_name} can read Ray's token, and so run programs as root; "
+            f"run `chmod 600 {token_file}`"
+        )
 
 
 def _leave_terminal() -> None:
     """Give up the terminal in which root may have started Ray.
 
-    Libraries start programs that the user's files name, such as the credential_process of AWS. These could read and type there."""
+    Libraries start programs that the user's files name, such as the credential_process of AWS.
+    These could read and type there.
+    """
     with open(os.devnull, "rb") as nothing:
         os.dup2(nothing.fileno(), 0)
     with contextlib.suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
@@ -191,7 +257,9 @@ def _leave_terminal() -> None:
 
 
 def _close_descriptors_on_exec() -> None:
-    """Keep what Ray has opened as root, such as its logs, from the programs that libraries start. uvloop does not close it for them."""
+    """Keep what Ray has opened as root, such as its logs, from the programs that libraries start.
+    uvloop does not close it for them.
+    """
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         if descriptor > 2:
             with contextlib.suppress(OSError):  # closed meanwhile
@@ -201,14 +269,23 @@ def _close_descriptors_on_exec() -> None:
 def _replace_logins(account: pwd.struct_passwd) -> None:
     """Forget root's logins, and use the user's.
 
-    Libraries run code from files in the home folder, such as the pickle of gcsfs. So this process gets none, only those that it starts."""
+    Libraries run code from files in the home folder, such as the pickle of gcsfs. So this process
+    gets none, only those that it starts.
+    """
     secrets = (name for name in find_secrets(os.environ) if not name.startswith(OF_INDEXES))
     for name in {*secrets, *(name for name in os.environ if name.startswith(OF_ROOT))}:
         del os.environ[name]  # the job can read the environment of all that we start
     os.environ.update({name: os.path.join(account.pw_dir, path) for name, path in LOGINS.items()})
     # Or the user's config could name rules, which call methods in botocore.
     os.environ.setdefault("AWS_DATA_PATH", "/nonexistent")
-    os.environ.update({"HOME": "/nonexistent", JOBS_HOME: account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name})
+    os.environ.update(
+        {
+            "HOME": "/nonexistent",
+            JOBS_HOME: account.pw_dir,
+            "USER": account.pw_name,
+            "LOGNAME": account.pw_name,
+        }
+    )
     config = sys.modules.get("fsspec.config")
     if config is not None:
         config.conf.clear()

@@ -24,13 +24,21 @@ def register(app: typer.Typer) -> None:
     for command in (server.doctor, machine.record, server.demo):
         app.command()(_explain_outages(command))
     db = typer.Typer(help="Back up, restore, upgrade or check the database.", no_args_is_help=True)
-    for command in (database.backup, database.restore, database.upgrade, database.check, database.release):
+    for command in (
+        database.backup,
+        database.restore,
+        database.upgrade,
+        database.check,
+        database.release,
+    ):
         db.command()(_explain_outages(command))
     app.add_typer(db, name="db")
 
 
 def _explain_outages(command: Callable[..., None]) -> Callable[..., None]:
-    """Turn an outage of Ray, the database or storage into an error that the command line can show."""
+    """Turn an outage of Ray, the database or storage into an error that the command line
+    can show.
+    """
 
     @wraps(command)
     def run(*args: Any, **options: Any) -> None:

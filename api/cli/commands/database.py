@@ -27,11 +27,17 @@ def upgrade(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     if as_json:
         show.print_json({"upgraded_to": revision})
     else:
-        show.print_line("the database is already up to date" if revision is None else f"upgraded the database to {revision}")
+        show.print_line(
+            "the database is already up to date"
+            if revision is None
+            else f"upgraded the database to {revision}"
+        )
 
 
 def check(as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Compare the tables with the schema of this version. This changes nothing. Exit code 1 means that they differ."""
+    """Compare the tables with the schema of this version. This changes nothing. Exit code 1 means
+    that they differ.
+    """
     from orchestrator import maintenance
 
     found = maintenance.find_database_drift(load_settings(state_dir))
@@ -43,8 +49,14 @@ def check(as_json: AsJson = False, state_dir: StateDir = None) -> None:
         raise typer.Exit(1)
 
 
-def backup(file: Annotated[Path, typer.Argument(help="The new file.")], as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Copy the database into one file, while the server runs. The files of jobs and the key for their secrets are not part of it."""
+def backup(
+    file: Annotated[Path, typer.Argument(help="The new file.")],
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Copy the database into one file, while the server runs. The files of jobs and the key for
+    their secrets are not part of it.
+    """
     from orchestrator import backups
 
     _clean_up_on_sigterm()
@@ -56,14 +68,21 @@ def backup(file: Annotated[Path, typer.Argument(help="The new file.")], as_json:
 
 
 def restore(
-    file: Annotated[Path, typer.Argument(help="A file that `keepstep db backup` wrote, in this or an older version.")],
-    force: Annotated[bool, typer.Option("--force", help="Replace an existing SQLite database. The old file is kept.")] = False,
+    file: Annotated[
+        Path,
+        typer.Argument(help="A file that `keepstep db backup` wrote, in this or an older version."),
+    ],
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Replace an existing SQLite database. The old file is kept."),
+    ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Make a backup the database. Stop all servers first. A PostgreSQL database must be empty.
 
-    The backup may come from either kind of database. Jobs that were active in it continue from their newest checkpoints.
+    The backup may come from either kind of database. Jobs that were active in it continue from
+    their newest checkpoints.
     """
     from orchestrator import backups, maintenance
     from orchestrator.settings import secrets_keys
@@ -79,19 +98,28 @@ def restore(
     if as_json:
         show.print_json(asdict(done) | {"previous": previous})
         return
-    show.print_line(f"restored {file}" + (f"; the old database is now in {previous}" if previous else ""))
+    show.print_line(
+        f"restored {file}" + (f"; the old database is now in {previous}" if previous else "")
+    )
     if done.continuing:
         show.print_line(
-            f"These jobs continue when a server starts, even if you stopped them after the backup: {', '.join(done.continuing)}"
+            "These jobs continue when a server starts, even if you stopped them after the "
+            f"backup: {', '.join(done.continuing)}"
         )
     if done.missing:
-        show.print_line(f"The folders of these jobs are gone. Active ones get suspended: {', '.join(done.missing)}")
+        show.print_line(
+            "The folders of these jobs are gone. "
+            f"Active ones get suspended: {', '.join(done.missing)}"
+        )
     if done.unknown:
         show.print_line(
-            f"These jobs are not in the backup. A server ends them if they run, and their folders stay: {', '.join(done.unknown)}"
+            "These jobs are not in the backup. "
+            f"A server ends them if they run, and their folders stay: {', '.join(done.unknown)}"
         )
     for job_id, problem in done.unreadable.items():
-        show.print_remark(f"warning: job {job_id} may lack the checkpoints and pins since the backup: {problem}")
+        show.print_remark(
+            f"warning: job {job_id} may lack the checkpoints and pins since the backup: {problem}"
+        )
 
 
 def _clean_up_on_sigterm() -> None:
@@ -99,7 +127,8 @@ def _clean_up_on_sigterm() -> None:
 
 
 def release(as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Let a server on another cluster take over. Use this only if the last server or its cluster is gone for good.
+    """Let a server on another cluster take over. Use this only if the last server or its cluster is
+    gone for good.
 
     Jobs that ran there start again.
     """
@@ -109,6 +138,13 @@ def release(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     if as_json:
         show.print_json({"released": lease.holder, "cluster": lease.cluster})
     else:
-        show.print_line("no server held the lease" if lease.holder is None else f"released the lease of {lease.holder}")
+        show.print_line(
+            "no server held the lease"
+            if lease.holder is None
+            else f"released the lease of {lease.holder}"
+        )
         if lease.cluster is not None:
-            show.print_line(f"KeepStep now treats the cluster {lease.cluster} as gone; jobs that ran there start again")
+            show.print_line(
+                f"KeepStep now treats the cluster {lease.cluster} as gone; "
+                "jobs that ran there start again"
+            )

@@ -9,7 +9,15 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from api.cli.commands.machine import AddressOption, CpusOption, GpusOption, LabelsOption, MemoryOption, NodeNameOption, parse_labels
+from api.cli.commands.machine import (
+    AddressOption,
+    CpusOption,
+    GpusOption,
+    LabelsOption,
+    MemoryOption,
+    NodeNameOption,
+    parse_labels,
+)
 from api.cli.commands.server import ServiceOption
 from api.cli.service import systemd, units
 from keepstep.cli.commands.options import AsJson
@@ -19,13 +27,24 @@ from keepstep.client.errors import SettingsError
 
 TOKEN_VARIABLE = "KEEPSTEP_JOIN_TOKEN"
 NodeStateDir = Annotated[
-    Path | None, typer.Option("--state-dir", help="Where this machine remembers its cluster. Default: KEEPSTEP_STATE_DIR, or your home.")
+    Path | None,
+    typer.Option(
+        "--state-dir",
+        help="Where this machine remembers its cluster. Default: KEEPSTEP_STATE_DIR, or your home.",
+    ),
 ]
 
 
 def join(
-    url: Annotated[str | None, typer.Argument(metavar="URL", help="The server. Default: continue in the cluster of last time.")] = None,
-    token: Annotated[str | None, typer.Option(help=f"The join token. Default: {TOKEN_VARIABLE}.")] = None,
+    url: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="URL", help="The server. Default: continue in the cluster of last time."
+        ),
+    ] = None,
+    token: Annotated[
+        str | None, typer.Option(help=f"The join token. Default: {TOKEN_VARIABLE}.")
+    ] = None,
     name: NodeNameOption = None,
     address: AddressOption = None,
     cpus: CpusOption = None,
@@ -38,8 +57,9 @@ def join(
 ) -> None:
     """Add this machine to a cluster.
 
-    `keepstep up --host ADDRESS` and `keepstep node add` print the line to run. It first checks versions, ports, clock, shared memory, GPUs
-    and storage. The machine then trains jobs until you stop the command, and rejoins by itself when the cluster restarts.
+    `keepstep up --host ADDRESS` and `keepstep node add` print the line to run. It first checks
+    versions, ports, clock, shared memory, GPUs and storage. The machine then trains jobs until you
+    stop the command, and rejoins by itself when the cluster restarts.
 
     After that, `keepstep join` alone continues with the same options. It needs no token.
     """
@@ -58,7 +78,10 @@ def join(
         say("checking this machine ...")
         membership.save_membership(folder, join_client.request_membership(url, join_token, machine))
     elif token is not None or machine != MachineOptions():
-        raise SettingsError("URL: is missing; add your options to the line that `keepstep node add` prints on the server")
+        raise SettingsError(
+            "URL: is missing; add your options to the line that `keepstep node add` prints on "
+            "the server"
+        )
     if not service:
         _run_member(folder, as_json, has_token=url is not None)
         return
@@ -85,21 +108,44 @@ def _run_member(folder: Path, as_json: bool, has_token: bool) -> None:
     if has_token or environment != dict(os.environ):
         _restart_without_secrets(folder, as_json, environment)
     with membership.hold_node_lock(folder):
-        order = NodeStartOptions(machine=member.machine, head=member.head, as_json=as_json, log=folder / "node.log")
+        order = NodeStartOptions(
+            machine=member.machine, head=member.head, as_json=as_json, log=folder / "node.log"
+        )
         notify = systemd.take_notifier()
         NodeSupervisor(order, os.environ | member.ray_variables, notify).run()
 
 
 def _node_environment() -> dict[str, str]:
-    """Return this process's environment without the settings and secrets of servers, clients and other Ray clusters."""
+    """Return this process's environment without the settings and secrets of servers, clients and
+    other Ray clusters.
+    """
     from orchestrator.settings import ServerSettings
 
-    private = {TOKEN_VARIABLE, "KEEPSTEP_SERVER", *(f"KEEPSTEP_{name.upper()}" for name in ServerSettings.model_fields)}
-    return {name: value for name, value in os.environ.items() if name.upper() not in private and not name.startswith("RAY_")}
+    private = {
+        TOKEN_VARIABLE,
+        "KEEPSTEP_SERVER",
+        *(f"KEEPSTEP_{name.upper()}" for name in ServerSettings.model_fields),
+    }
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if name.upper() not in private and not name.startswith("RAY_")
+    }
 
 
 def _restart_without_secrets(folder: Path, as_json: bool, environment: dict[str, str]) -> NoReturn:
-    """Replace this process, because jobs can read its arguments, and perhaps its first environment, in /proc."""
+    """Replace this process, because jobs can read its arguments, and perhaps its first environment,
+    in /proc.
+    """
     sys.stderr.flush()
-    command = [sys.executable, "-P", "-m", "keepstep.cli.main", "join", "--state-dir", str(folder), *["--json"] * as_json]
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "keepstep.cli.main",
+        "join",
+        "--state-dir",
+        str(folder),
+        *["--json"] * as_json,
+    ]
     os.execve(sys.executable, command, environment)

@@ -12,56 +12,108 @@ from keepstep.cli.commands.options import AsJson
 from keepstep.cli.output import show
 from keepstep.client.errors import SettingsError
 
-NO_TLS = "warning: tokens and secrets cross the network in clear, and projects cannot have Unix users. Set RAY_USE_TLS=1 on all machines"
+NO_TLS = (
+    "warning: tokens and secrets cross the network in clear, "
+    "and projects cannot have Unix users. Set RAY_USE_TLS=1 on all machines"
+)
 RAY_PORT = 6379
 HeadAddressOption = Annotated[
-    str | None, typer.Option("--address", help="This machine's address for the others. Default: that of the card with the default route.")
+    str | None,
+    typer.Option(
+        "--address",
+        help=(
+            "This machine's address for the others. "
+            "Default: that of the card with the default route."
+        ),
+    ),
 ]
 AddressOption = Annotated[
-    str | None, typer.Option("--address", help="This machine's address. Default: that of the card that reaches the head.")
+    str | None,
+    typer.Option(
+        "--address", help="This machine's address. Default: that of the card that reaches the head."
+    ),
 ]
 NodeNameOption = Annotated[
-    str | None, typer.Option("--name", help="The node's name, which keeps its cordon and history. Default: the host name.")
+    str | None,
+    typer.Option(
+        "--name",
+        help="The node's name, which keeps its cordon and history. Default: the host name.",
+    ),
 ]
-CpusOption = Annotated[int | None, typer.Option(min=0, max=10_000, help="CPU cores for jobs. Default: all that this process may use.")]
-GpusOption = Annotated[int | None, typer.Option(min=0, max=1000, help="GPUs for jobs. Default: all.")]
+CpusOption = Annotated[
+    int | None,
+    typer.Option(
+        min=0, max=10_000, help="CPU cores for jobs. Default: all that this process may use."
+    ),
+]
+GpusOption = Annotated[
+    int | None, typer.Option(min=0, max=1000, help="GPUs for jobs. Default: all.")
+]
 MemoryOption = Annotated[
-    float | None, typer.Option("--memory-gb", min=0.1, max=1e6, help="GiB of memory for jobs. Default: 80 % of the usable memory.")
+    float | None,
+    typer.Option(
+        "--memory-gb",
+        min=0.1,
+        max=1e6,
+        help="GiB of memory for jobs. Default: 80 % of the usable memory.",
+    ),
 ]
 TempDirOption = Annotated[
     Path | None,
-    typer.Option("--temp-dir", help="Folder for Ray's files of this node. Keep the path short. Default: a new one in /tmp."),
+    typer.Option(
+        "--temp-dir",
+        help=(
+            "Folder for Ray's files of this node. Keep the path short. Default: a new one in /tmp."
+        ),
+    ),
 ]
 LabelsOption = Annotated[
     list[str] | None,
-    typer.Option("--label", help="Label NAME=VALUE of this node. Can be repeated. gpu_type=NAME replaces the GPU type that Ray finds."),
+    typer.Option(
+        "--label",
+        help=(
+            "Label NAME=VALUE of this node. Can be repeated. "
+            "gpu_type=NAME replaces the GPU type that Ray finds."
+        ),
+    ),
 ]
 
 
 def head(
     name: NodeNameOption = None,
     address: HeadAddressOption = None,
-    port: Annotated[int, typer.Option(min=1024, max=65535, help="TCP port for the other machines.")] = RAY_PORT,
+    port: Annotated[
+        int, typer.Option(min=1024, max=65535, help="TCP port for the other machines.")
+    ] = RAY_PORT,
     cpus: Annotated[int, typer.Option(min=0, max=10_000, help="CPU cores for jobs.")] = 0,
     gpus: Annotated[int, typer.Option(min=0, max=1000, help="GPUs for jobs.")] = 0,
     memory_gb: MemoryOption = None,
     temp_dir: TempDirOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Connect several machines to a cluster. Run this on one of them, and `keepstep worker` on the others.
+    """Connect several machines to a cluster. Run this on one of them, and `keepstep worker` on the
+    others.
 
-    This runs the head of a Ray cluster. On SIGTERM or Ctrl-C, all jobs save before it stops. Set RAY_USE_TLS=1,
-    RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in the network can run programs on them.
+    This runs the head of a Ray cluster. On SIGTERM or Ctrl-C, all jobs save before it stops. Set
+    RAY_USE_TLS=1, RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in
+    the network can run programs on them.
     """
     from api.cli.node_supervisor import run_node
     from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 
     _announce_start(as_json)
-    run_node(MachineOptions(address, cpus, gpus, memory_gb, temp_dir, name=name), as_json, port=port)
+    run_node(
+        MachineOptions(address, cpus, gpus, memory_gb, temp_dir, name=name), as_json, port=port
+    )
 
 
 def worker(
-    cluster: Annotated[str | None, typer.Argument(metavar="HOST:PORT", help="The cluster's head. Default: KEEPSTEP_RAY_ADDRESS.")] = None,
+    cluster: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="HOST:PORT", help="The cluster's head. Default: KEEPSTEP_RAY_ADDRESS."
+        ),
+    ] = None,
     name: NodeNameOption = None,
     address: AddressOption = None,
     cpus: CpusOption = None,
@@ -71,9 +123,11 @@ def worker(
     label: LabelsOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Let this machine train jobs. It waits for the cluster of `keepstep head`, and rejoins when that restarts.
+    """Let this machine train jobs. It waits for the cluster of `keepstep head`, and rejoins when
+    that restarts.
 
-    On SIGTERM or Ctrl-C, its jobs save or move first, for at most KEEPSTEP_DRAIN_SECONDS (default 300).
+    On SIGTERM or Ctrl-C, its jobs save or move first, for at most KEEPSTEP_DRAIN_SECONDS (default
+    300).
     """
     from api.cli.node_supervisor import NodeStartOptions, NodeSupervisor
     from orchestrator.adapters.ray.cluster.network_node import MachineOptions
@@ -81,10 +135,15 @@ def worker(
 
     cluster = cluster or load_server_settings().ray_address
     if cluster is None:
-        raise SettingsError("ray_address: which cluster? Give the address of `keepstep head`, or set KEEPSTEP_RAY_ADDRESS=host:port")
+        raise SettingsError(
+            "ray_address: which cluster? Give the address of `keepstep head`, "
+            "or set KEEPSTEP_RAY_ADDRESS=host:port"
+        )
     machine = MachineOptions(address, cpus, gpus, memory_gb, temp_dir, parse_labels(label), name)
     _announce_start(as_json)
-    NodeSupervisor(NodeStartOptions(machine=machine, head=cluster, as_json=as_json), os.environ).run()
+    NodeSupervisor(
+        NodeStartOptions(machine=machine, head=cluster, as_json=as_json), os.environ
+    ).run()
 
 
 def parse_labels(texts: list[str] | None) -> dict[str, str]:
@@ -101,7 +160,8 @@ def record(
     seconds: Annotated[int, typer.Option(min=0, max=3600, help="How long to record.")] = 60,
     as_json: AsJson = False,
 ) -> None:
-    """Record what this machine's GPUs, kernel log and disks report, for drills and bug reports. Needs no server.
+    """Record what this machine's GPUs, kernel log and disks report, for drills and bug reports.
+    Needs no server.
 
     To play the file on a node, copy it to devices/NODE.yaml in the server's state folder.
     """
@@ -114,11 +174,15 @@ def record(
         if not as_json:
             show.print_remark(f"recording for {seconds} s ...")
         for frame in recorder.record_device(load_config(), seconds):
-            output.write(yaml.safe_dump([frame], sort_keys=False, default_flow_style=None, width=140))
+            output.write(
+                yaml.safe_dump([frame], sort_keys=False, default_flow_style=None, width=140)
+            )
     if as_json:
         show.print_json({"file": str(file)})
     else:
-        show.print_line(f"wrote {file}; to play it, copy it to devices/NODE.yaml in the server's state folder")
+        show.print_line(
+            f"wrote {file}; to play it, copy it to devices/NODE.yaml in the server's state folder"
+        )
 
 
 def _announce_start(as_json: bool) -> None:

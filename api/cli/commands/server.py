@@ -1,6 +1,7 @@
 """up, api, reconciler, down, doctor, demo.
 
-Modules that only a server needs are imported where they are used, so that `keepstep --help` is fast.
+Modules that only a server needs are imported where they are used, so that `keepstep --help` is
+fast.
 """
 
 from __future__ import annotations
@@ -38,27 +39,62 @@ SLOW_START_S = 20.0  # print the reason if a start takes longer
 RECONCILER_PORT = 8766
 PARTS = {ServerRole.UP: "", ServerRole.API: "'s API", ServerRole.RECONCILER: "'s reconciler"}
 GOODBYE = {
-    ServerRole.UP: "\nserver stopped. Jobs keep running: `keepstep up` manages them again. `keepstep down` also stops a built-in cluster.",
+    ServerRole.UP: (
+        "\nserver stopped. Jobs keep running: `keepstep up` manages them again. "
+        "`keepstep down` also stops a built-in cluster."
+    ),
     ServerRole.API: "\nserver stopped. Jobs keep running.",
-    ServerRole.RECONCILER: "\nreconciler stopped. Running jobs continue; waiting and lost jobs start when a reconciler runs again.",
+    ServerRole.RECONCILER: (
+        "\nreconciler stopped. Running jobs continue; "
+        "waiting and lost jobs start when a reconciler runs again."
+    ),
 }
-PortOption = Annotated[int | None, typer.Option(min=0, max=65535, help="TCP port. 0 picks a free one.  [default: 8765]")]
-ServiceOption = Annotated[bool, typer.Option("--service", help="Install or update a systemd service that survives reboots. Needs root.")]
+PortOption = Annotated[
+    int | None,
+    typer.Option(min=0, max=65535, help="TCP port. 0 picks a free one.  [default: 8765]"),
+]
+ServiceOption = Annotated[
+    bool,
+    typer.Option(
+        "--service", help="Install or update a systemd service that survives reboots. Needs root."
+    ),
+]
 HostOption = Annotated[str | None, typer.Option(help="Address to listen on.  [default: 127.0.0.1]")]
 
 
 def up(
     nodes: Annotated[
-        int | None, typer.Option(min=0, max=64, help="Number of local nodes, up to 64. 0 needs --host.  [default: as last time, or 1]")
+        int | None,
+        typer.Option(
+            min=0,
+            max=64,
+            help="Number of local nodes, up to 64. 0 needs --host.  [default: as last time, or 1]",
+        ),
     ] = None,
     gpus_per_node: Annotated[
         int | None,
-        typer.Option(min=0, max=64, help="GPUs of each local node, up to 64.  [default: as last time; at first 0, or all with --host]"),
+        typer.Option(
+            min=0,
+            max=64,
+            help=(
+                "GPUs of each local node, up to 64.  [default: as last time; "
+                "at first 0, or all with --host]"
+            ),
+        ),
     ] = None,
     port: PortOption = None,
-    host: Annotated[str | None, typer.Option(help="This machine's address, so that others can join.  [default: 127.0.0.1]")] = None,
+    host: Annotated[
+        str | None,
+        typer.Option(help="This machine's address, so that others can join.  [default: 127.0.0.1]"),
+    ] = None,
     storage: Annotated[
-        str | None, typer.Option(help="Folder or bucket for the files of jobs.  [default: as last time, or in the state folder]")
+        str | None,
+        typer.Option(
+            help=(
+                "Folder or bucket for the files of jobs. "
+                " [default: as last time, or in the state folder]"
+            )
+        ),
     ] = None,
     service: ServiceOption = False,
     as_json: AsJson = False,
@@ -66,11 +102,11 @@ def up(
 ) -> None:
     """Run everything on this machine, including a Ray cluster.
 
-    Ctrl-C stops only the server. Jobs keep running, and the next `keepstep up` manages them again. `keepstep down` also stops the
-    built-in cluster.
+    Ctrl-C stops only the server. Jobs keep running, and the next `keepstep up` manages them again.
+    `keepstep down` also stops the built-in cluster.
 
-    With --host, the server uses HTTPS, and other machines can join until `keepstep down`. They all need the same --storage. Your jobs and
-    their files come along.
+    With --host, the server uses HTTPS, and other machines can join until `keepstep down`. They all
+    need the same --storage. Your jobs and their files come along.
     """
     if service:
         systemd.require_root_and_systemd()
@@ -79,22 +115,41 @@ def up(
         state_dir = choose_state_dir(state_dir)
     chosen = load_settings(state_dir, port=port, host=host, storage=storage)
     if nodes == 0 and chosen.cluster_host is None:
-        raise typer.BadParameter("with 0 nodes, only other machines can train; add `--host ADDRESS`", param_hint="'--nodes'")
+        raise typer.BadParameter(
+            "with 0 nodes, only other machines can train; add `--host ADDRESS`",
+            param_hint="'--nodes'",
+        )
     if service:
         _install_service(chosen, as_json, nodes, gpus_per_node)
     else:
-        _serve(chosen, ServerRole.UP, as_json, nodes, gpus_per_node, adopts_storage=storage is not None)
+        _serve(
+            chosen, ServerRole.UP, as_json, nodes, gpus_per_node, adopts_storage=storage is not None
+        )
 
 
-def _install_service(chosen: ServerSettings, as_json: bool, nodes: int | None, gpus_per_node: int | None) -> None:
+def _install_service(
+    chosen: ServerSettings, as_json: bool, nodes: int | None, gpus_per_node: int | None
+) -> None:
     from api.cli.service import server
 
-    running = server.install_server_service(chosen, nodes, gpus_per_node, (lambda _: None) if as_json else show.print_remark)
+    running = server.install_server_service(
+        chosen, nodes, gpus_per_node, (lambda _: None) if as_json else show.print_remark
+    )
     invitation = server.fetch_invitation(running) if chosen.cluster_host else None
     if as_json:
-        show.print_json({"address": running.address, "state_dir": str(chosen.state_dir), "pid": running.pid, "join": invitation})
+        show.print_json(
+            {
+                "address": running.address,
+                "state_dir": str(chosen.state_dir),
+                "pid": running.pid,
+                "join": invitation,
+            }
+        )
         return
-    show.print_line(f"KeepStep listens at {running.address}, and starts at each boot.\nState folder: {chosen.state_dir}")
+    show.print_line(
+        f"KeepStep listens at {running.address}, and starts at each boot.\n"
+        f"State folder: {chosen.state_dir}"
+    )
     show.print_line("As root, `keepstep open` signs you in, and `keepstep down` stops it.")
     if invitation:
         show_invitation(invitation)
@@ -103,25 +158,33 @@ def _install_service(chosen: ServerSettings, as_json: bool, nodes: int | None, g
         show.print_remark(obstacle)
 
 
-def api(port: PortOption = None, host: HostOption = None, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def api(
+    port: PortOption = None,
+    host: HostOption = None,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Run only the API. Run `keepstep reconciler` as well, on this or another machine.
 
-    You provide PostgreSQL and a Ray cluster. Run `keepstep db upgrade` first. You can run several API servers. Give them all the same
-    settings and the same KEEPSTEP_TOKEN.
+    You provide PostgreSQL and a Ray cluster. Run `keepstep db upgrade` first. You can run several
+    API servers. Give them all the same settings and the same KEEPSTEP_TOKEN.
     """
     _serve(load_settings(state_dir, port=port, host=host), ServerRole.API, as_json)
 
 
 def reconciler(
-    port: Annotated[int, typer.Option(min=0, max=65535, help="TCP port for health and metrics. 0 picks a free one.")] = RECONCILER_PORT,
+    port: Annotated[
+        int,
+        typer.Option(min=0, max=65535, help="TCP port for health and metrics. 0 picks a free one."),
+    ] = RECONCILER_PORT,
     host: HostOption = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Run only the control loop, which starts and recovers jobs. Run `keepstep api` as well.
 
-    You provide PostgreSQL and a Ray cluster. You can run several: one leads, and another takes over within seconds if it fails. It serves
-    /healthz, /readyz, /metrics and /version.
+    You provide PostgreSQL and a Ray cluster. You can run several: one leads, and another takes over
+    within seconds if it fails. It serves /healthz, /readyz, /metrics and /version.
     """
     _serve(load_settings(state_dir, port=port, host=host), ServerRole.RECONCILER, as_json)
 
@@ -145,12 +208,24 @@ def _serve(
         if _prints_to_journal():
             invitation = None
         if as_json:
-            show.print_json({"address": address, "state_dir": str(chosen.state_dir), "pid": os.getpid(), "join": invitation})
+            show.print_json(
+                {
+                    "address": address,
+                    "state_dir": str(chosen.state_dir),
+                    "pid": os.getpid(),
+                    "join": invitation,
+                }
+            )
         else:
             show.print_line(f"KeepStep{PARTS[role]} listens at {address}")
             if role is not ServerRole.RECONCILER:
-                show.print_line("Open that address in a browser, or run `keepstep open`, which also signs you in.")
-            show.print_line(f"State folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running.")
+                show.print_line(
+                    "Open that address in a browser, or run `keepstep open`, "
+                    "which also signs you in."
+                )
+            show.print_line(
+                f"State folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running."
+            )
             if invitation:
                 show_invitation(invitation)
             elif chosen.cluster_host:
@@ -166,7 +241,16 @@ def _serve(
     slow.daemon = True
     slow.start()
     try:
-        stopped_by = serve(chosen, role, ready, nodes, gpus_per_node, adopts_storage=adopts_storage, as_service=notify is not None, say=say)
+        stopped_by = serve(
+            chosen,
+            role,
+            ready,
+            nodes,
+            gpus_per_node,
+            adopts_storage=adopts_storage,
+            as_service=notify is not None,
+            say=say,
+        )
     except StartupInterrupt:
         show.print_remark("\nstopped before the server was ready")
         raise typer.Exit(show.INTERRUPTED) from None
@@ -181,16 +265,26 @@ def _serve(
 
 
 def choose_exit_code(is_service: bool, stopped_by: int | None) -> int:
-    """Only `keepstep down` may end the service for good. After a plain `kill`, its jobs would run on, and no reboot would save them."""
+    """Only `keepstep down` may end the service for good. After a plain `kill`, its jobs would run
+    on, and no reboot would save them.
+    """
     return 128 + signal.SIGTERM if is_service and stopped_by != DOWN_SIGNAL else 0
 
 
 def explain_join_obstacle(chosen: ServerSettings) -> str | None:
     """Return what keeps other machines out, if the user seems to expect them."""
     if chosen.ray_address is None and chosen.host in ("0.0.0.0", "::"):
-        return f"With {chosen.host}, other machines reach only the API. To let them join, give `--host` this machine's address."
-    if not (chosen.ray_address or chosen.cluster_host) and saved_options.load_network(chosen.state_dir):
-        return "Machines that had joined stay out, and jobs that need them wait. To let them back in, restart with `--host` as before."
+        return (
+            f"With {chosen.host}, other machines reach only the API. "
+            "To let them join, give `--host` this machine's address."
+        )
+    if not (chosen.ray_address or chosen.cluster_host) and saved_options.load_network(
+        chosen.state_dir
+    ):
+        return (
+            "Machines that had joined stay out, and jobs that need them wait. "
+            "To let them back in, restart with `--host` as before."
+        )
     if chosen.cluster_host and chosen.storage == chosen.default_storage:
         return (
             "The storage is in the state folder, but machines that join need a shared one. "
@@ -200,7 +294,10 @@ def explain_join_obstacle(chosen: ServerSettings) -> str | None:
 
 
 def _prints_to_journal() -> bool:
-    """Return whether systemd logs our output, where other users could read a token. See JOURNAL_STREAM in systemd.exec(5)."""
+    """Return whether systemd logs our output, where other users could read a token.
+
+    See JOURNAL_STREAM in systemd.exec(5).
+    """
     output = os.fstat(1)
     return os.environ.get("JOURNAL_STREAM") == f"{output.st_dev}:{output.st_ino}"
 
@@ -209,21 +306,30 @@ def _explain_slow_start() -> None:
     from orchestrator.machine_load import describe_overload
 
     show.print_remark(
-        f"still starting: {describe_overload() or 'Ray takes longer than usual'}; the server should be ready within a few minutes"
+        f"still starting: {describe_overload() or 'Ray takes longer than usual'}; "
+        "the server should be ready within a few minutes"
     )
 
 
 def down(
-    force: Annotated[bool, typer.Option("--force", help="Don't save running jobs. They lose the steps since their checkpoints.")] = False,
-    save_jobs: Annotated[bool, typer.Option("--save-jobs", help="Also save and stop the jobs in an existing Ray cluster.")] = False,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="Don't save running jobs. They lose the steps since their checkpoints."
+        ),
+    ] = False,
+    save_jobs: Annotated[
+        bool,
+        typer.Option("--save-jobs", help="Also save and stop the jobs in an existing Ray cluster."),
+    ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Stop the server and the built-in Ray cluster.
 
-    Jobs in that cluster save their state first, and continue from there at the next `keepstep up`. Jobs in an existing Ray cluster keep
-    running, unless you say --save-jobs: do that before you restart or upgrade that cluster. This also stops a reconciler that uses the same
-    state folder.
+    Jobs in that cluster save their state first, and continue from there at the next `keepstep up`.
+    Jobs in an existing Ray cluster keep running, unless you say --save-jobs: do that before you
+    restart or upgrade that cluster. This also stops a reconciler that uses the same state folder.
     """
     from orchestrator import maintenance
 
@@ -235,7 +341,11 @@ def down(
         maintenance.require_own_cluster(chosen)
     ended = [name for name in server_record.NAMES if _stop_process(chosen, name)]
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
-    with server_record.hold_state_lock(chosen.state_dir) if chosen.state_dir.is_dir() else nullcontext():
+    with (
+        server_record.hold_state_lock(chosen.state_dir)
+        if chosen.state_dir.is_dir()
+        else nullcontext()
+    ):
         had_cluster, jobs = maintenance.end_cluster(chosen, not force, say)
         saved_options.forget_host(chosen.state_dir)
         jobs += maintenance.save_jobs(chosen, say) if save_jobs and chosen.ray_address else []
@@ -256,7 +366,9 @@ def _stop_process(chosen: ServerSettings, name: str) -> bool:
     process = server_record.find_process(found) if found else None
     if process is None or not server_record.is_lock_held(chosen.state_dir, name):
         if server_record.is_lock_held(chosen.state_dir, name):
-            raise SettingsError(f"a {name} is starting or stopping on {chosen.state_dir}; try again")
+            raise SettingsError(
+                f"a {name} is starting or stopping on {chosen.state_dir}; try again"
+            )
         return False
     process.send_signal(DOWN_SIGNAL)
     deadline = time.monotonic() + server_record.STOP_S
@@ -271,16 +383,23 @@ def _stop_process(chosen: ServerSettings, name: str) -> bool:
 
 
 def doctor(
-    gpu: Annotated[bool, typer.Option("--gpu", help="Test training and recovery on this machine's idle GPUs instead.")] = False,
+    gpu: Annotated[
+        bool,
+        typer.Option(
+            "--gpu", help="Test training and recovery on this machine's idle GPUs instead."
+        ),
+    ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Check the server and all its nodes for problems. Exit code 1: a problem.
 
-    This covers the database, versions, storage, shared memory, GPUs, ports and clocks. A machine that has joined checks only itself.
+    This covers the database, versions, storage, shared memory, GPUs, ports and clocks. A machine
+    that has joined checks only itself.
 
-    With --gpu, it starts a temporary cluster, trains on the GPUs, and checks how KeepStep handles a kill, a hang and an error in the
-    script. That takes a few minutes. You can paste the result into a bug report.
+    With --gpu, it starts a temporary cluster, trains on the GPUs, and checks how KeepStep handles a
+    kill, a hang and an error in the script. That takes a few minutes. You can paste the result into
+    a bug report.
     """
     if gpu:
         from api.cli.gpu_doctor.command import run_gpu_doctor
@@ -290,12 +409,18 @@ def doctor(
 
     chosen = load_settings(state_dir)
     if (chosen.state_dir / LOGIN_FILE).exists() and not as_json:
-        show.print_remark("These checks do not use your login. If its server is on another machine, run `keepstep doctor` there.")
+        show.print_remark(
+            "These checks do not use your login. "
+            "If its server is on another machine, run `keepstep doctor` there."
+        )
     findings = examine_all(chosen)
     if as_json:
         show.print_json_items(asdict(finding) for finding in findings)
     else:
-        show.print_table(("CHECK", "", "FOUND"), ((f.name, "ok" if f.ok else "PROBLEM", f.detail) for f in findings))
+        show.print_table(
+            ("CHECK", "", "FOUND"),
+            ((f.name, "ok" if f.ok else "PROBLEM", f.detail) for f in findings),
+        )
         for finding in findings:
             if finding.remedy is not None:
                 show.print_remark(f"{finding.name}: {finding.remedy}")
@@ -305,13 +430,23 @@ def doctor(
 
 def demo(
     wait: Annotated[
-        bool | None, typer.Option(help="Serve the run's web page at the end, until Enter or for 30 minutes. Default: in a terminal.")
+        bool | None,
+        typer.Option(
+            help=(
+                "Serve the run's web page at the end, until Enter or for 30 minutes. "
+                "Default: in a terminal."
+            )
+        ),
     ] = None,
-    gpus: Annotated[bool, typer.Option("--gpus", help="Train on two GPUs of this machine instead of its CPUs.")] = False,
+    gpus: Annotated[
+        bool, typer.Option("--gpus", help="Train on two GPUs of this machine instead of its CPUs.")
+    ] = False,
     # Tests take fewer on their slow simulated GPU.
     steps: Annotated[int, typer.Option(min=3, hidden=True)] = 300,
 ) -> None:
-    """Watch a training job recover from a killed process. The demo takes a few minutes at most and leaves nothing behind."""
+    """Watch a training job recover from a killed process. The demo takes a few minutes at most and
+    leaves nothing behind.
+    """
     from api.cli.demo import run_demo
 
     raise typer.Exit(run_demo(wait, gpus, steps))

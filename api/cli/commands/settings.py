@@ -1,4 +1,7 @@
-"""Loads the server's settings when a command needs them. Importing them takes too long for `keepstep --help`."""
+"""Loads the server's settings when a command needs them.
+
+Importing them takes too long for `keepstep --help`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Runs the steps of `keepstep doctor --gpu` and prints the report. Progress goes to stderr, so that stdout is only the report."""
+"""Runs the steps of `keepstep doctor --gpu` and prints the report.
+
+Progress goes to stderr, so that stdout is only the report.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,15 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from api.cli.gpu_doctor import machine
-from api.cli.gpu_doctor.checks import EXPECTED, AcceptanceCheck, DetectedGpu, choose_state_bytes, judge_fault, judge_machine, judge_training
+from api.cli.gpu_doctor.checks import (
+    EXPECTED,
+    AcceptanceCheck,
+    DetectedGpu,
+    choose_state_bytes,
+    judge_fault,
+    judge_machine,
+    judge_training,
+)
 from api.cli.gpu_doctor.jobs import build_job_spec, run_job
 from api.cli.temporary_server import ServerStartError, ServerStopError, temporary_server, time_limit
 from keepstep.accelerators.vendors import NUMBERING, VENDORS
@@ -35,40 +46,75 @@ def run_gpu_doctor(as_json: bool) -> int:
             checks += judge_machine(gpus, found["error"], machine.cluster_has_gpus())
             if gpus and _has_passed(checks):
                 _run_checks(
-                    [gpu for gpu in gpus if not gpu.in_use], found["variable"], checks, (lambda _: None) if as_json else show.print_remark
+                    [gpu for gpu in gpus if not gpu.in_use],
+                    found["variable"],
+                    checks,
+                    (lambda _: None) if as_json else show.print_remark,
                 )
     except KeyboardInterrupt:
-        checks.append(AcceptanceCheck("finished", "fail", "you stopped the test; nothing keeps running", "run it again"))
+        checks.append(
+            AcceptanceCheck(
+                "finished", "fail", "you stopped the test; nothing keeps running", "run it again"
+            )
+        )
         _print_report(facts, checks, as_json)
         return show.INTERRUPTED
     _print_report(facts, checks, as_json)
     return 0 if _has_passed(checks) else 1
 
 
-def _run_checks(gpus: Sequence[DetectedGpu], variable: str, checks: list[AcceptanceCheck], progress: Callable[[str], None]) -> None:
+def _run_checks(
+    gpus: Sequence[DetectedGpu],
+    variable: str,
+    checks: list[AcceptanceCheck],
+    progress: Callable[[str], None],
+) -> None:
     """Add each result to ``checks`` at once, so that it survives an interruption."""
     ids = [gpu.id for gpu in gpus]
     for vendor in VENDORS:  # Ray refuses two lists that differ
         os.environ.pop(vendor.visible, None)
     os.environ[variable] = ",".join(ids)
-    size = choose_state_bytes(gpus, min(free_bytes(Path("/dev/shm")), shutil.disk_usage(tempfile.gettempdir()).free))
+    size = choose_state_bytes(
+        gpus, min(free_bytes(Path("/dev/shm")), shutil.disk_usage(tempfile.gettempdir()).free)
+    )
     folder = Path(tempfile.mkdtemp(prefix="keepstep-doctor-"))
     try:
         with temporary_server(folder, "--nodes", "1", "--gpus-per-node", str(len(gpus))) as client:
-            progress(f"training on GPU {', '.join(ids)} in a temporary cluster; all checks take a few minutes ...")
+            progress(
+                f"training on GPU {', '.join(ids)} in a temporary cluster; "
+                "all checks take a few minutes ..."
+            )
             undisturbed = run_job(client, build_job_spec("undisturbed", len(gpus), size, variable))
             checks += judge_training(undisturbed, ids)
             for fault in EXPECTED:
                 if undisturbed.values("halfway"):
                     progress(f"training with the fault {fault} ...")
-                    checks += judge_fault(fault, run_job(client, build_job_spec(fault, len(gpus), size, variable)), undisturbed)
+                    checks += judge_fault(
+                        fault,
+                        run_job(client, build_job_spec(fault, len(gpus), size, variable)),
+                        undisturbed,
+                    )
                 else:
-                    checks.append(AcceptanceCheck(fault, "skipped", "training fails even without a fault"))
+                    checks.append(
+                        AcceptanceCheck(fault, "skipped", "training fails even without a fault")
+                    )
     except (ServerStartError, TimeoutError) as error:
-        checks.append(AcceptanceCheck("cluster", "fail", str(error), "run `keepstep doctor`, which checks what a server needs"))
+        checks.append(
+            AcceptanceCheck(
+                "cluster",
+                "fail",
+                str(error),
+                "run `keepstep doctor`, which checks what a server needs",
+            )
+        )
     except ServerStopError as error:
         checks.append(
-            AcceptanceCheck("cleanup", "fail", str(error), f"run `keepstep down --state-dir {folder}`. If that hangs, reboot the machine")
+            AcceptanceCheck(
+                "cleanup",
+                "fail",
+                str(error),
+                f"run `keepstep down --state-dir {folder}`. If that hangs, reboot the machine",
+            )
         )
 
 
@@ -76,17 +122,37 @@ def _has_passed(checks: Sequence[AcceptanceCheck]) -> bool:
     return all(check.status != "fail" for check in checks)
 
 
-def _print_report(facts: Mapping[str, str], checks: Sequence[AcceptanceCheck], as_json: bool) -> None:
+def _print_report(
+    facts: Mapping[str, str], checks: Sequence[AcceptanceCheck], as_json: bool
+) -> None:
     clean = machine.redact_private_data
     facts = {name: clean(text) for name, text in facts.items()}
-    checks = [replace(one, detail=clean(one.detail), remedy=one.remedy and clean(one.remedy), excerpt=clean(one.excerpt)) for one in checks]
+    checks = [
+        replace(
+            one,
+            detail=clean(one.detail),
+            remedy=one.remedy and clean(one.remedy),
+            excerpt=clean(one.excerpt),
+        )
+        for one in checks
+    ]
     if as_json:
-        show.print_json({"ok": _has_passed(checks), "machine": facts, "items": [asdict(check) for check in checks], "next_cursor": None})
+        show.print_json(
+            {
+                "ok": _has_passed(checks),
+                "machine": facts,
+                "items": [asdict(check) for check in checks],
+                "next_cursor": None,
+            }
+        )
         return
     if facts:
         show.print_facts(facts.items())
         print()
-    show.print_table(("CHECK", "", "FOUND"), ((one.name, "FAIL" if one.status == "fail" else one.status, one.detail) for one in checks))
+    show.print_table(
+        ("CHECK", "", "FOUND"),
+        ((one.name, "FAIL" if one.status == "fail" else one.status, one.detail) for one in checks),
+    )
     shown = {""}
     for check in checks:
         if check.remedy:

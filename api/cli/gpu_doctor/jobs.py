@@ -39,11 +39,16 @@ def build_job_spec(fault: str, gpus: int, state_bytes: int, variable: str) -> di
 
 
 def run_job(client: Client, spec: dict[str, Any]) -> DoctorJobResult:
-    """Run the job for at most JOB_S seconds, then delete it with its checkpoint. A job named after a drill gets that drill."""
+    """Run the job for at most JOB_S seconds, then delete it with its checkpoint.
+
+    A job named after a drill gets that drill.
+    """
     name = spec["name"]
     ranks = spec["resources"]["processes_per_node"]
     try:
-        outcome = _follow(client, client.submit(spec)["id"], ranks, name if name in FAULTS else None)
+        outcome = _follow(
+            client, client.submit(spec)["id"], ranks, name if name in FAULTS else None
+        )
     except ClientError as error:
         outcome = DoctorJobResult(f"a request to the server failed: {error}", [{}] * ranks)
     with suppress(ClientError):  # if the job stays, the next one says why it cannot start
@@ -56,7 +61,11 @@ def run_job(client: Client, spec: dict[str, Any]) -> DoctorJobResult:
 def _follow(client: Client, job_id: str, ranks: int, drill: str | None) -> DoctorJobResult:
     deadline = time.monotonic() + JOB_S
     while (job := client.get(job_id))["state"] not in FINAL and time.monotonic() < deadline:
-        if drill and job["state"] == "RUNNING" and all("halfway" in rank for rank in parse_rank_reports(client.logs(job_id), ranks)):
+        if (
+            drill
+            and job["state"] == "RUNNING"
+            and all("halfway" in rank for rank in parse_rank_reports(client.logs(job_id), ranks))
+        ):
             client.drill(job_id, drill, ranks - 1)
             drill = None
         time.sleep(POLL_S)
@@ -64,8 +73,18 @@ def _follow(client: Client, job_id: str, ranks: int, drill: str | None) -> Docto
     state = job["state"]
     how = f"ended as {state}" if state in FINAL else f"is still {state} after {JOB_S} s"
     problem = None if state == "SUCCEEDED" else f"the job {how}: {job['message']}"
-    warnings = [warning["message"] for warning in job["warnings"] if warning["reason"] == EventReason.SNAPSHOTS_DEGRADED]
-    return DoctorJobResult(problem, parse_rank_reports(log, ranks), client.incidents(job_id), warnings, REPORTED.sub("", log))
+    warnings = [
+        warning["message"]
+        for warning in job["warnings"]
+        if warning["reason"] == EventReason.SNAPSHOTS_DEGRADED
+    ]
+    return DoctorJobResult(
+        problem,
+        parse_rank_reports(log, ranks),
+        client.incidents(job_id),
+        warnings,
+        REPORTED.sub("", log),
+    )
 
 
 def parse_rank_reports(log: str, ranks: int) -> list[dict[str, Any]]:

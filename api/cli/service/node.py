@@ -15,7 +15,9 @@ from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 NOTICE_S = 5.0  # for the server to see that the node has left
 
 
-def replace_membership(state_dir: Path, url: str, token: str, machine: MachineOptions, say: Callable[[str], None]) -> None:
+def replace_membership(
+    state_dir: Path, url: str, token: str, machine: MachineOptions, say: Callable[[str], None]
+) -> None:
     """Join again while the service runs, and leave it stopped.
 
     If a check fails, it continues as before. Raises as ``join_client.request_membership``.
@@ -32,10 +34,17 @@ def replace_membership(state_dir: Path, url: str, token: str, machine: MachineOp
         raise
 
 
-def install_node_service(state_dir: Path, variables: Mapping[str, str], say: Callable[[str], None]) -> str:
-    """Install or update the service, and return the cluster's address once the node has joined. Raises SettingsError, Unavailable."""
+def install_node_service(
+    state_dir: Path, variables: Mapping[str, str], say: Callable[[str], None]
+) -> str:
+    """Install or update the service, and return the cluster's address once the node has joined.
+
+    Raises SettingsError, Unavailable.
+    """
     head = membership.load_membership(state_dir).head
-    unit = units.render_node(systemd.PROGRAM, node_drain.read_drain_seconds(), systemd.list_mounts())
+    unit = units.render_node(
+        systemd.PROGRAM, node_drain.read_drain_seconds(), systemd.list_mounts()
+    )
     systemd.stop_unit(units.NODE, say)
     membership.require_no_node(state_dir)
     say(f"starting {units.NODE}, which waits for the cluster at {head} ...")

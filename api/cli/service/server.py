@@ -32,18 +32,25 @@ FOLDER_OF_OLD_UNITS = Path("/var/lib/keepstep/server")  # release 0.2
 
 
 def choose_state_dir(given: Path | None) -> Path:
-    """Return the service's state folder. Raises SettingsError rather than start an empty installation beside one with jobs."""
+    """Return the service's state folder.
+
+    Raises SettingsError rather than start an empty installation beside one with jobs.
+    """
     named = systemd.find_state_dir(units.SERVER, given)
     folder = state_folder(named)
     if folder.exists() and not is_own(folder.resolve()):
         raise SettingsError(
-            f"--service: runs as root, but {folder} belongs to {describe_owner(folder.resolve())}; {_explain_takeover(folder)}"
+            f"--service: runs as root, but {folder} belongs to "
+            f"{describe_owner(folder.resolve())}; {_explain_takeover(folder)}"
         )
     if named is None and not _had_server(folder):
-        of_user = Path(os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}/.local/state/keepstep"))
+        of_user = Path(
+            os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}/.local/state/keepstep")
+        )
         for other in filter(_had_server, (of_user, FOLDER_OF_OLD_UNITS)):
             raise SettingsError(
-                f"--service: would start without the jobs and history in {other}. To keep them, {_explain_takeover(other)}. "
+                f"--service: would start without the jobs and history in {other}. "
+                f"To keep them, {_explain_takeover(other)}. "
                 f"To start empty, add `--state-dir {folder}`"
             )
     return folder
@@ -57,19 +64,31 @@ def _explain_takeover(folder: Path) -> str:
     if folder == FOLDER_OF_OLD_UNITS:
         return "see 'Coming from release 0.2' in docs/how-to/several-machines.md"
     path = shlex.quote(str(folder))
-    return f"run `keepstep down` without sudo, then `sudo chown -R root: {path}`, and then this command with `--state-dir {path}`"
+    return (
+        f"run `keepstep down` without sudo, then `sudo chown -R root: {path}`, "
+        f"and then this command with `--state-dir {path}`"
+    )
 
 
 def install_server_service(
-    settings: ServerSettings, nodes: int | None, gpus_per_node: int | None, say: Callable[[str], None]
+    settings: ServerSettings,
+    nodes: int | None,
+    gpus_per_node: int | None,
+    say: Callable[[str], None],
 ) -> ServerRecord:
-    """Install or update the service, and return its record once it answers. Raises SettingsError, Unavailable."""
+    """Install or update the service, and return its record once it answers.
+
+    Raises SettingsError, Unavailable.
+    """
     if settings.cluster_host:
         resolve_host(settings.cluster_host)  # a typo must not stop the running service
     prepare_state_dir(settings.state_dir)
     systemd.stop_unit(units.SERVER, say)
     if server_record.is_lock_held(settings.state_dir):
-        raise SettingsError(f"--service: a server already runs on {settings.state_dir}; stop it with Ctrl-C, and run this command again")
+        raise SettingsError(
+            f"--service: a server already runs on {settings.state_dir}; "
+            "stop it with Ctrl-C, and run this command again"
+        )
     with server_record.hold_state_lock(settings.state_dir):
         # Outside of the unit, a reboot would kill it before its jobs are saved.
         if embedded_cluster.find_cluster(settings.state_dir):
@@ -80,24 +99,45 @@ def install_server_service(
     unit = units.render_server(systemd.PROGRAM, options, systemd.list_mounts())
     # Once the files have moved, the old unit would lead to outdated ones.
     storage = load_storage(settings.state_dir)
-    systemd.install_unit(units.SERVER, unit, _collect_variables(settings), may_go_back=lambda: load_storage(settings.state_dir) == storage)
+    systemd.install_unit(
+        units.SERVER,
+        unit,
+        _collect_variables(settings),
+        may_go_back=lambda: load_storage(settings.state_dir) == storage,
+    )
     _link_as_default(settings.state_dir, say)
     running = read_server_record(settings.state_dir)
     if running is None:
-        raise Unavailable(f"{units.SERVER} has stopped again; `journalctl -u {units.SERVER}` shows why")
+        raise Unavailable(
+            f"{units.SERVER} has stopped again; `journalctl -u {units.SERVER}` shows why"
+        )
     return running
 
 
 def fetch_invitation(running: ServerRecord) -> Invitation:
-    """Return the line for other machines. The service must not print it, because other users may read the journal."""
+    """Return the line for other machines.
+
+    The service must not print it, because other users may read the journal.
+    """
     token = JoinToken(read_pin(Path(running.certificate)), int(time.time() + LIFETIME_S))
     return make_invitation(running.address, token.sign(running.token), as_service=True)
 
 
 def _collect_variables(settings: ServerSettings) -> dict[str, str]:
-    """Return this process's environment with the options of the command. Paths become absolute, because the service runs in /."""
-    values = {"STATE_DIR": settings.state_dir, "HOST": settings.host, "PORT": settings.port, "STORAGE": settings.storage}
-    for name, path in {"TLS_CERTIFICATE": settings.tls_certificate, "TLS_KEY": settings.tls_key}.items():
+    """Return this process's environment with the options of the command.
+
+    Paths become absolute, because the service runs in /.
+    """
+    values = {
+        "STATE_DIR": settings.state_dir,
+        "HOST": settings.host,
+        "PORT": settings.port,
+        "STORAGE": settings.storage,
+    }
+    for name, path in {
+        "TLS_CERTIFICATE": settings.tls_certificate,
+        "TLS_KEY": settings.tls_key,
+    }.items():
         if path is not None and not path.is_absolute():
             values[name] = path.absolute()
     database = sqlite_path(settings.database_url)

@@ -28,18 +28,28 @@ JOURNAL_LINES = 10
 def require_root_and_systemd() -> None:
     """Raises SettingsError."""
     if not Path("/run/systemd/system").is_dir():  # as in sd_booted(3)
-        raise SettingsError("--service: this machine does not run systemd, so leave out this option and use your own supervisor")
+        raise SettingsError(
+            "--service: this machine does not run systemd, so leave out this option and use your "
+            "own supervisor"
+        )
     if os.geteuid() != 0:
-        raise SettingsError("--service: only root can install a service, so run this command with sudo")
+        raise SettingsError(
+            "--service: only root can install a service, so run this command with sudo"
+        )
 
 
 def list_mounts() -> list[str]:
-    """Return the units of /etc/fstab. remote-fs.target does not cover those with the option nofail."""
+    """Return the units of /etc/fstab. remote-fs.target does not cover those with the
+    option nofail.
+    """
     return sorted(unit.name for unit in Path("/run/systemd/generator").glob("*.mount"))
 
 
 def read_environment(name: str) -> dict[str, str]:
-    """Return the variables of a service; none if it is not installed, or we are not root. Raises SettingsError."""
+    """Return the variables of a service; none if it is not installed, or we are not root.
+
+    Raises SettingsError.
+    """
     path = Path(units.environment_path(name))
     try:
         return units.parse_environment(path.read_text())
@@ -55,7 +65,10 @@ def find_state_dir(name: str, given: Path | None) -> Path | str | None:
 
 
 def adopt_environment(name: str, state_dir: Path) -> None:
-    """Add the variables of the service on this state folder to our own. Otherwise, `down` or an update could use another database."""
+    """Add the variables of the service on this state folder to our own.
+
+    Otherwise, `down` or an update could use another database.
+    """
     variables = read_environment(name)
     if STATE_DIR in variables and Path(variables[STATE_DIR]).resolve() == state_dir.resolve():
         os.environ.update(variables | dict(os.environ))
@@ -75,16 +88,27 @@ def stop_unit(name: str, say: Callable[[str], None]) -> None:
         _systemctl("stop", name)
 
 
-def install_unit(name: str, unit: str, variables: Mapping[str, str], may_go_back: Callable[[], bool] = lambda: True) -> str:
-    """Write, enable and start a service that does not run. Return what it reports once it is ready. Raises Unavailable.
+def install_unit(
+    name: str,
+    unit: str,
+    variables: Mapping[str, str],
+    may_go_back: Callable[[], bool] = lambda: True,
+) -> str:
+    """Write, enable and start a service that does not run.
 
-    If an update fails and ``may_go_back`` agrees, the service runs as before."""
+    Return what it reports once it is ready. Raises Unavailable. If an update fails and
+    ``may_go_back`` agrees, the service runs as before.
+    """
     environment_file = Path(units.environment_path(name))
     previous = read_environment(name)
     previous_unit = _read_enabled_unit(name)
     # Or each update of a system library would interrupt the jobs.
     if Path("/etc/needrestart").is_dir():
-        _write(Path("/etc/needrestart/conf.d/keepstep.conf"), "$nrconf{override_rc}{qr(^keepstep-)} = 0;\n", 0o644)
+        _write(
+            Path("/etc/needrestart/conf.d/keepstep.conf"),
+            "$nrconf{override_rc}{qr(^keepstep-)} = 0;\n",
+            0o644,
+        )
     began = time.time()
     report = _try_unit(name, unit, variables)
     if report is not None:
@@ -96,7 +120,9 @@ def install_unit(name: str, unit: str, variables: Mapping[str, str], may_go_back
     elif may_go_back():
         _write(environment_file, units.render_environment(previous), 0o600)
         if previous_unit and _try_unit(name, previous_unit, previous) is not None:
-            raise Unavailable(f"{name} did not start with your changes, so it runs as before. {advice}")
+            raise Unavailable(
+                f"{name} did not start with your changes, so it runs as before. {advice}"
+            )
     _systemctl("disable", "--now", name)
     raise Unavailable(f"{name} did not start, so it is disabled. {advice}")
 
@@ -128,17 +154,26 @@ def _wait_until_ready(name: str) -> str | None:
         if state["StatusText"].startswith(READY):
             return state["StatusText"].removeprefix(READY)
         time.sleep(POLL_S)
-    raise Unavailable(f"{name} is not ready after {READY_S:.0f} s, and keeps trying; `journalctl -u {name}` shows why")
+    raise Unavailable(
+        f"{name} is not ready after {READY_S:.0f} s, and keeps trying; "
+        f"`journalctl -u {name}` shows why"
+    )
 
 
 def take_notifier() -> Callable[[str], None] | None:
-    """In a service, return the function that reports that it is ready; else None. Jobs then don't inherit systemd's socket."""
+    """In a service, return the function that reports that it is ready; else None.
+
+    Jobs then don't inherit systemd's socket.
+    """
     address = os.environ.pop("NOTIFY_SOCKET", "")
 
     def notify(report: str) -> None:
         # sd_notify(3).
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            sender.sendto(f"READY=1\nSTATUS={READY}{report}".encode(), "\0" + address[1:] if address[0] == "@" else address)
+            sender.sendto(
+                f"READY=1\nSTATUS={READY}{report}".encode(),
+                "\0" + address[1:] if address[0] == "@" else address,
+            )
 
     return notify if address else None
 
@@ -146,7 +181,9 @@ def take_notifier() -> Callable[[str], None] | None:
 def _read_journal(name: str, since: float) -> str:
     subprocess.run(["journalctl", "--sync"], capture_output=True, check=False)
     command = ["journalctl", f"--unit={name}", f"--since=@{since:.6f}", "--output=cat"]
-    lines = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False).stdout.splitlines()
+    lines = subprocess.run(
+        command, capture_output=True, text=True, errors="replace", check=False
+    ).stdout.splitlines()
     return "\n".join(f"  {line}" for line in lines[-JOURNAL_LINES:])
 
 

@@ -19,13 +19,15 @@ _OF_SESSION = re.compile(
 )
 
 _UNIT = """\
-# KeepStep's option --service overwrites this file. For your own changes, run `systemctl edit {name}`.
+# KeepStep's option --service overwrites this file. For your own changes, \
+run `systemctl edit {name}`.
 [Unit]
 Description={description}
 # Jobs train in this unit, so no other unit may stop it: no Requires=, BindsTo= or PartOf=.
 Wants=network-online.target
 # At a shutdown, these stay until the jobs have saved their state.
-After=network-online.target nss-lookup.target remote-fs.target autofs.service nfs-server.service postgresql.service
+After=network-online.target nss-lookup.target remote-fs.target autofs.service nfs-server.service \
+postgresql.service
 After={after}
 StartLimitIntervalSec=0
 
@@ -46,8 +48,10 @@ LimitMEMLOCK=infinity
 LimitNOFILE=1048576
 TasksMax=infinity
 
-# Root gives each project its own user. Training needs devices, the kernel log, and perhaps data in /home.
-# /tmp and /dev/shm are not private, because working directories and snapshots must outlive a restart.
+# Root gives each project its own user. Training needs devices, the kernel log, \
+and perhaps data in /home.
+# /tmp and /dev/shm are not private, because working directories and snapshots must outlive a \
+restart.
 CapabilityBoundingSet=~CAP_SYS_BOOT CAP_SYS_TIME CAP_MAC_ADMIN CAP_MAC_OVERRIDE
 LockPersonality=yes
 NoNewPrivileges=yes
@@ -85,19 +89,27 @@ def environment_path(name: str) -> str:
 
 
 def render_server(program: Sequence[str], options: Sequence[str], mounts: Sequence[str]) -> str:
-    """Return the unit for `keepstep up`. ``program``: the command that runs `keepstep`. ``mounts``: units that must outlast it."""
+    """Return the unit for `keepstep up`.
+
+    ``program``: the command that runs `keepstep`. ``mounts``: units that must outlast it.
+    """
     stop = _quote_command(["/bin/sh", "-c", STOP_SCRIPT, "sh", *program, "down"])
     lifecycle = _SERVER_LIFECYCLE.format(stop=stop, seconds=SAVE_S)
     return _render(SERVER, "KeepStep server", [*program, "up", *options], lifecycle, mounts)
 
 
 def render_node(program: Sequence[str], drain_s: float, mounts: Sequence[str]) -> str:
-    """Return the unit for `keepstep join`. It continues the membership in the state folder, so it needs no token."""
+    """Return the unit for `keepstep join`.
+
+    It continues the membership in the state folder, so it needs no token.
+    """
     lifecycle = _NODE_LIFECYCLE.format(seconds=round(drain_s) + STOP_MARGIN_S)
     return _render(NODE, "KeepStep node", [*program, "join"], lifecycle, mounts)
 
 
-def _render(name: str, description: str, command: Sequence[str], lifecycle: str, mounts: Sequence[str]) -> str:
+def _render(
+    name: str, description: str, command: Sequence[str], lifecycle: str, mounts: Sequence[str]
+) -> str:
     return _UNIT.format(
         name=name,
         description=description,
@@ -109,7 +121,9 @@ def _render(name: str, description: str, command: Sequence[str], lifecycle: str,
 
 
 def _quote_command(words: Sequence[str]) -> str:
-    return " ".join(_quote(word).replace("\n", r"\n").replace("%", "%%").replace("$", "$$") for word in words)
+    return " ".join(
+        _quote(word).replace("\n", r"\n").replace("%", "%%").replace("$", "$$") for word in words
+    )
 
 
 def _quote(text: str) -> str:
@@ -117,8 +131,16 @@ def _quote(text: str) -> str:
 
 
 def render_environment(variables: Mapping[str, str]) -> str:
-    """Return an EnvironmentFile. It lacks the variables of the login, and those that systemd refuses, such as functions of a shell."""
-    names = [name for name in variables if name.isascii() and name.isidentifier() and not _OF_SESSION.fullmatch(name)]
+    """Return an EnvironmentFile.
+
+    It lacks the variables of the login, and those that systemd refuses, such as functions of a
+    shell.
+    """
+    names = [
+        name
+        for name in variables
+        if name.isascii() and name.isidentifier() and not _OF_SESSION.fullmatch(name)
+    ]
     return "".join(f"{name}={_quote(variables[name])}\n" for name in sorted(names))
 
 

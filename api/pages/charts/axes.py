@@ -26,7 +26,11 @@ class AxisScale:
         if self.high <= self.low:
             return 0.5
         value = max(self.low, min(self.high, value))
-        return math.log(value / self.low, self.high / self.low) if self.log else (value - self.low) / (self.high - self.low)
+        return (
+            math.log(value / self.low, self.high / self.low)
+            if self.log
+            else (value - self.low) / (self.high - self.low)
+        )
 
     def percent(self, value: float) -> str:
         return f"{self.share(value):.2%}"
@@ -45,24 +49,43 @@ def choose_value_ticks(scale: AxisScale) -> list[float]:
     if scale.log:
         powers = range(math.floor(math.log10(scale.low)), math.floor(math.log10(scale.high)) + 1)
         factors = (1, 3) if len(powers) <= 3 else (1,)
-        ticks = [factor * 10.0**power for power in powers[:: math.ceil(len(powers) / 6)] for factor in factors]
+        ticks = [
+            factor * 10.0**power
+            for power in powers[:: math.ceil(len(powers) / 6)]
+            for factor in factors
+        ]
         return [tick for tick in ticks if scale.low <= tick <= scale.high]
     least = (scale.high - scale.low) / 5
     unit = 10.0 ** math.floor(math.log10(least))
-    return _multiples(scale, unit * next((factor for factor in (1, 2, 5) if unit * factor >= least), 10))
+    return _multiples(
+        scale, unit * next((factor for factor in (1, 2, 5) if unit * factor >= least), 10)
+    )
 
 
 def choose_time_ticks(scale: AxisScale) -> list[tuple[float, str]]:
     """Return round Unix times with their labels in the reader's zone. Midnight shows the date."""
     least = (scale.high - scale.low) / TIME_TICKS
-    interval = next((seconds for seconds in INTERVALS_S if seconds >= least), math.ceil(least / DAY) * DAY)
+    interval = next(
+        (seconds for seconds in INTERVALS_S if seconds >= least), math.ceil(least / DAY) * DAY
+    )
     clock = "%H:%M:%S" if interval < 60 else "%H:%M"
     ahead = (to_local_time(scale.high).utcoffset() or timedelta()).total_seconds()
-    times = _multiples(AxisScale(scale.low + ahead, scale.high + ahead), interval) or [scale.low + ahead]
+    times = _multiples(AxisScale(scale.low + ahead, scale.high + ahead), interval) or [
+        scale.low + ahead
+    ]
     return [
-        (at - ahead, to_local_time(at - ahead).strftime(clock) if at % DAY else f"{datetime.fromtimestamp(at, UTC):%b %-d}") for at in times
+        (
+            at - ahead,
+            to_local_time(at - ahead).strftime(clock)
+            if at % DAY
+            else f"{datetime.fromtimestamp(at, UTC):%b %-d}",
+        )
+        for at in times
     ]
 
 
 def _multiples(scale: AxisScale, interval: float) -> list[float]:
-    return [number * interval for number in range(math.ceil(scale.low / interval), math.floor(scale.high / interval) + 1)]
+    return [
+        number * interval
+        for number in range(math.ceil(scale.low / interval), math.floor(scale.high / interval) + 1)
+    ]

@@ -17,7 +17,10 @@ USES = {"used": "in use", "free": "free", "sick": "out of service", "none": "los
 
 @dataclass(frozen=True)
 class CapacitySummary:
-    """How GPUs are used, or CPUs if the cluster has no GPU. Amounts are keyed like ``USES``. ``nodes``: by name."""
+    """How GPUs are used, or CPUs if the cluster has no GPU.
+
+    Amounts are keyed like ``USES``. ``nodes``: by name.
+    """
 
     unit: str
     nodes: dict[str, dict[str, int]]
@@ -28,20 +31,32 @@ def draw_progress_bar(step: int, goal: int, incidents: Iterable[int]) -> Markup:
     """Draw a job's progress, with a cut at the step of each incident."""
     cuts = "".join(f"M{x} 0v12" for x in sorted({min(50 * at // goal, 50) * 2 for at in incidents}))
     return Markup(
-        '<svg class="rail" height="12" viewBox="0 0 100 12" preserveAspectRatio="none" aria-hidden="true">'
-        '<path class="todo" d="M0 3h100v6H0"/><path class="done" d="M0 3h{:.1f}v6H0"/><path class="cut" d="{}"/></svg>'
+        '<svg class="rail" height="12" viewBox="0 0 100 12" preserveAspectRatio="none" '
+        'aria-hidden="true">'
+        '<path class="todo" d="M0 3h100v6H0"/><path class="done" d="M0 3h{:.1f}v6H0"/>'
+        '<path class="cut" d="{}"/></svg>'
     ).format(100 * min(step / goal, 1), cuts)
 
 
 def draw_capacity_strip(capacity: CapacitySummary) -> Markup:
-    """Draw a bar for each GPU or CPU, grouped by node. A large cluster gets one bar for each kind of use."""
+    """Draw a bar for each GPU or CPU, grouped by node.
+
+    A large cluster gets one bar for each kind of use.
+    """
     size = capacity.total.total()
     if size > MAX_BARS:
-        slots = [(use, max(capacity.total[use] / size, MIN_SHARE)) for use in USES if capacity.total[use]]
+        slots = [
+            (use, max(capacity.total[use] / size, MIN_SHARE)) for use in USES if capacity.total[use]
+        ]
         whole = sum(width for _, width in slots)
         gap = MIN_SHARE / 3
     else:
-        slots = [(use, 1.0) for node in capacity.nodes.values() for use, count in (*node.items(), ("", 1)) for _ in range(count)]
+        slots = [
+            (use, 1.0)
+            for node in capacity.nodes.values()
+            for use, count in (*node.items(), ("", 1))
+            for _ in range(count)
+        ]
         whole = max(len(slots) - 1, MIN_SLOTS)
         gap = 0.26
     bars = []
@@ -49,6 +64,12 @@ def draw_capacity_strip(capacity: CapacitySummary) -> Markup:
     for use, width in slots:
         if use:
             bar = Markup('<rect class="{}" x="{:.2%}" width="{:.2%}" y="{}" height="{}"/>')
-            bars.append(bar.format(use, x / whole, (width - gap) / whole, *((12, 4) if use == "none" else (2, 24))))
+            bars.append(
+                bar.format(
+                    use, x / whole, (width - gap) / whole, *((12, 4) if use == "none" else (2, 24))
+                )
+            )
         x += width
-    return Markup('<svg class="barcode" height="28" aria-hidden="true">{}</svg>').format(Markup().join(bars))
+    return Markup('<svg class="barcode" height="28" aria-hidden="true">{}</svg>').format(
+        Markup().join(bars)
+    )

@@ -1,7 +1,8 @@
 """Draws attempts, incidents, checkpoints and one metric on a common time axis, as SVG. PURE.
 
-x is in percent and y in pixels, so the chart fills any width while its text keeps its size. Things that would overlap are drawn once. That
-limits the size of the markup, however long the job ran. Times are Unix seconds.
+x is in percent and y in pixels, so the chart fills any width while its text keeps its size. Things
+that would overlap are drawn once. That limits the size of the markup, however long the job ran.
+Times are Unix seconds.
 """
 
 from __future__ import annotations
@@ -76,11 +77,22 @@ def draw_timeline(run: JobTimeline) -> Markup:
         "again": _draw_boxes(axis, run.recoveries, BAR_Y, height - BAR_Y),
         "queue": _draw_boxes(axis, run.waits, BAR_Y, BAR_HEIGHT),
         "bar": _draw_boxes(axis, run.attempts.values(), BAR_Y, BAR_HEIGHT),
-        "seam": _draw_strokes(axis, [start for start, _ in run.attempts.values()][1:], BAR_Y, BAR_HEIGHT, apart=10),
+        "seam": _draw_strokes(
+            axis, [start for start, _ in run.attempts.values()][1:], BAR_Y, BAR_HEIGHT, apart=10
+        ),
         "saved": _draw_strokes(axis, run.saves, SAVES_Y, 7, apart=5),
-        "nonfinite": _draw_strokes(axis, [point.at for point in run.points if point.mean is None], CURVE_Y + CURVE_HEIGHT, 8, apart=1),
+        "nonfinite": _draw_strokes(
+            axis,
+            [point.at for point in run.points if point.mean is None],
+            CURVE_Y + CURVE_HEIGHT,
+            8,
+            apart=1,
+        ),
     }
-    crosses = [_draw_at(axis, at, SAVES_Y, '<path class="damaged" d="M-4 0l8 8m0-8l-8 8"/>') for at in run.damaged[:MARK_SLOTS]]
+    crosses = [
+        _draw_at(axis, at, SAVES_Y, '<path class="damaged" d="M-4 0l8 8m0-8l-8 8"/>')
+        for at in run.damaged[:MARK_SLOTS]
+    ]
     parts = [
         *_draw_time_grid(axis, height),
         _draw_layers(layers, height),
@@ -89,12 +101,18 @@ def draw_timeline(run: JobTimeline) -> Markup:
         *_draw_curve(run, height),
         *_draw_markers(run),
     ]
-    return Markup(f'<svg class="run" height="{height}" role="group" aria-label="The run over time">{"".join(parts)}</svg>')
+    return Markup(
+        f'<svg class="run" height="{height}" role="group" aria-label="The run over time">'
+        f"{''.join(parts)}</svg>"
+    )
 
 
 def _draw_layers(layers: dict[str, str], height: int) -> str:
     paths = "".join(f'<path class="{kind}" d="{path}"/>' for kind, path in layers.items() if path)
-    return f'<svg class="stretched" viewBox="0 0 {WIDTH} {height}" preserveAspectRatio="none" overflow="visible">{paths}</svg>'
+    return (
+        f'<svg class="stretched" viewBox="0 0 {WIDTH} {height}" preserveAspectRatio="none" '
+        f'overflow="visible">{paths}</svg>'
+    )
 
 
 def _draw_at(axis: AxisScale, at: float, y: float, inside: str) -> str:
@@ -102,7 +120,11 @@ def _draw_at(axis: AxisScale, at: float, y: float, inside: str) -> str:
 
 
 def _draw_boxes(axis: AxisScale, spans: Iterable[TimelineSpan], y: int, height: int) -> str:
-    covered = {x for start, end in spans for x in range(round(axis.share(start) * WIDTH), round(axis.share(end) * WIDTH))}
+    covered = {
+        x
+        for start, end in spans
+        for x in range(round(axis.share(start) * WIDTH), round(axis.share(end) * WIDTH))
+    }
     runs = ([*xs] for inside, xs in groupby(range(WIDTH), covered.__contains__) if inside)
     return "".join(f"M{xs[0]} {y}h{len(xs)}v{height}H{xs[0]}z" for xs in runs)
 
@@ -127,13 +149,29 @@ def _draw_bar_labels(run: JobTimeline) -> Iterator[str]:
     for number, (start, end) in run.attempts.items():
         width = run.axis.share(end) - run.axis.share(start)
         if width >= NUMBERED:
-            word = "Attempt " if width >= NAMED else '<tspan class="wide">Attempt </tspan>' if width >= NAMED / 2 else ""
-            yield f'<text class="on-bar" x="{run.axis.percent(start)}" dx="6" y="{BAR_Y + 21}">{word}{number}</text>'
+            word = (
+                "Attempt "
+                if width >= NAMED
+                else '<tspan class="wide">Attempt </tspan>'
+                if width >= NAMED / 2
+                else ""
+            )
+            yield (
+                f'<text class="on-bar" x="{run.axis.percent(start)}" dx="6" y="{BAR_Y + 21}">'
+                f"{word}{number}</text>"
+            )
 
 
 def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
-    """Draw the means as a line that breaks at NaN, and behind it the range of each point, so that no spike is averaged away."""
-    values = [value for point in run.points for value in (point.mean, point.low, point.high) if value is not None]
+    """Draw the means as a line that breaks at NaN, and behind it the range of each point, so that
+    no spike is averaged away.
+    """
+    values = [
+        value
+        for point in run.points
+        for value in (point.mean, point.low, point.high)
+        if value is not None
+    ]
     if not values:
         return
     scale = fit_value_scale(values)
@@ -148,11 +186,22 @@ def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
         x = round(run.axis.share(point.at) * WIDTH, 1)
         if point.mean is not None:
             line += f"L{x:g} {y(point.mean):g}" if joined else f"M{x:g} {y(point.mean):g}h0"
-        if point.low is not None and point.high is not None and (point.mean is None or y(point.low) - y(point.high) > 2):
+        if (
+            point.low is not None
+            and point.high is not None
+            and (point.mean is None or y(point.low) - y(point.high) > 2)
+        ):
             ranges += f"M{x:.0f} {y(point.low):.0f}V{y(point.high):.0f}"
         joined = point.mean is not None
     ticks = choose_value_ticks(scale)
-    yield _draw_layers({"base": "".join(f"M0 {y(tick)}H{WIDTH}" for tick in ticks), "range": ranges, "curve": line}, height)
+    yield _draw_layers(
+        {
+            "base": "".join(f"M0 {y(tick)}H{WIDTH}" for tick in ticks),
+            "range": ranges,
+            "curve": line,
+        },
+        height,
+    )
     last = run.points[-1]
     if last.mean is not None:
         yield _draw_at(run.axis, last.at, y(last.mean), '<circle class="now" r="3.5"/>')
@@ -162,10 +211,20 @@ def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
 def _draw_markers(run: JobTimeline) -> Iterator[str]:
     slots = defaultdict[int, list[IncidentMarker]](list)
     for mark in run.marks:
-        slots[int(run.axis.share(mark.at) * MARK_SLOTS) if len(run.marks) > MARK_SLOTS else len(slots)].append(mark)
+        slots[
+            int(run.axis.share(mark.at) * MARK_SLOTS) if len(run.marks) > MARK_SLOTS else len(slots)
+        ].append(mark)
     for marks in slots.values():
         mark = max(marks, key=lambda mark: mark.weight)
-        text = escape(mark.text + (f" {len(marks) - 1:,} more around this time." if marks[1:] else ""))
+        text = escape(
+            mark.text + (f" {len(marks) - 1:,} more around this time." if marks[1:] else "")
+        )
         href = escape(mark.href)
-        shape = f'<path class="hit" d="M-9-6h18v56H-9z"/><path class="bite" d="M-4 17h8l-4 7z"/><path d="{SHAPES[mark.shape]}"/>'
-        yield f'<a class="mark is-{mark.shape}" href="{href}"><title>{text}</title>{_draw_at(run.axis, mark.at, 28, shape)}</a>'
+        shape = (
+            '<path class="hit" d="M-9-6h18v56H-9z"/><path class="bite" d="M-4 17h8l-4 7z"/>'
+            f'<path d="{SHAPES[mark.shape]}"/>'
+        )
+        yield (
+            f'<a class="mark is-{mark.shape}" href="{href}"><title>{text}</title>'
+            f"{_draw_at(run.axis, mark.at, 28, shape)}</a>"
+        )

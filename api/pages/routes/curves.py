@@ -40,14 +40,19 @@ async def curves_page(
 ) -> Response:
     refs = dict.fromkeys(job or ())
     if len(refs) > MAX_SERIES:
-        message = f"a chart shows at most {MAX_SERIES} jobs, and you chose {len(refs)}; go back and choose fewer"
+        message = (
+            f"a chart shows at most {MAX_SERIES} jobs, and you chose {len(refs)}; "
+            "go back and choose fewer"
+        )
         raise validation_error([FieldProblem(field="job", message=message)])
     jobs = await _THREADS.run(lambda: {found.id: found for found in map(here.service.job, refs)})
     name, curves = await read_curves(here, [*jobs.values()], metric)
 
     def render() -> Response:
         listed, _ = here.queries.jobs(None, {}, threads.PAGE, None, q.strip())
-        menu = TimelineCurve(name, sorted({name, *(each for curve in curves for each in curve.names)} - {""})).menu
+        menu = TimelineCurve(
+            name, sorted({name, *(each for curve in curves for each in curve.names)} - {""})
+        ).menu
         return render_page(
             request,
             "curves.html",
@@ -65,8 +70,13 @@ async def curves_page(
     return await _THREADS.run(render)
 
 
-async def read_curves(here: UseCases, jobs: Sequence[Job], metric: str = "") -> tuple[str, list[JobCurve]]:
-    """Read ``metric``, by default the one that looks most like the loss, and return its name. A failing storage costs only its jobs."""
+async def read_curves(
+    here: UseCases, jobs: Sequence[Job], metric: str = ""
+) -> tuple[str, list[JobCurve]]:
+    """Read ``metric``, by default the one that looks most like the loss, and return its name.
+
+    A failing storage costs only its jobs.
+    """
 
     async def read(curve: JobCurve, name: str | None) -> JobCurve:
         def call() -> JobCurve:
@@ -78,7 +88,9 @@ async def read_curves(here: UseCases, jobs: Sequence[Job], metric: str = "") -> 
         if name is not None and name not in curve.names:
             return curve
         try:
-            return await threads.get_metrics_pool(curve.job.spec.checkpoint.storage).within(WAIT_S, call)
+            return await threads.get_metrics_pool(curve.job.spec.checkpoint.storage).within(
+                WAIT_S, call
+            )
         except Unavailable as error:
             return curve._replace(problem=str(error))
 

@@ -21,7 +21,9 @@ FeedFilter = Literal["notable", "ends", "failures", "preemptions", "warnings", "
 
 
 @router.get("/feed")
-def feed_page(request: Request, here: ServerContext, show: FeedFilter = "notable", cursor: CursorParam = None) -> Response:
+def feed_page(
+    request: Request, here: ServerContext, show: FeedFilter = "notable", cursor: CursorParam = None
+) -> Response:
     now = here.clock.now()
     topics = None if show == "all" else [*FeedTopic] if show == "notable" else [FeedTopic(show)]
     items, following = here.queries.feed.page(topics, threads.PAGE, cursor)
@@ -42,13 +44,21 @@ def feed_page(request: Request, here: ServerContext, show: FeedFilter = "notable
 
 def _build_overview(here: UseCases, since: float) -> list[FeedItem]:
     nodes = {view.record.name: view.advice for view in here.nodes.stored()}
-    in_service = [name for name, advice in nodes.items() if advice.status in (NodeStatus.HEALTHY, NodeStatus.WARNING)]
+    in_service = [
+        name
+        for name, advice in nodes.items()
+        if advice.status in (NodeStatus.HEALTHY, NodeStatus.WARNING)
+    ]
     items = here.queries.feed.list_trouble(since, in_service) + feed.sum_up_warnings(nodes)
-    jobs = here.queries.jobs_by_id({item.job_id for item in items if item.job_id and item.reason in feed.DECIDED_BY_JOB})
+    jobs = here.queries.jobs_by_id(
+        {item.job_id for item in items if item.job_id and item.reason in feed.DECIDED_BY_JOB}
+    )
     warnings = here.queries.warnings(jobs)
 
     def mark_over(item: FeedItem) -> FeedItem:
         job = jobs.get(item.job_id or "")
-        return replace(item, is_over=feed.has_overcome(job, item, warnings[job.id])) if job else item
+        return (
+            replace(item, is_over=feed.has_overcome(job, item, warnings[job.id])) if job else item
+        )
 
     return rank_overview([mark_over(item) for item in items])

@@ -15,10 +15,14 @@ router = APIRouter(route_class=threads.PooledRoute)
 
 
 @router.get("/jobs/{ref}/files")
-async def files_page(request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None) -> Response:
+async def files_page(
+    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+) -> Response:
     def render() -> Response:
         job = here.service.job(ref)
         rows, following = paginate(here.files_of(job).below(), PAGE, cursor)
-        return rendering.render_page(request, "job/list.html", job=job, kind="files", rows=rows, following=following)
+        return rendering.render_page(
+            request, "job/list.html", job=job, kind="files", rows=rows, following=following
+        )
 
     return await STORAGE.ask(render)

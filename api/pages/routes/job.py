@@ -21,12 +21,21 @@ from api.pages.views import performance
 from api.pages.views.gpu_chart import build_gpu_chart
 from api.pages.views.headline import build_headline
 from api.pages.views.incidents import IncidentView, find_longest_recovery, find_most_blamed_node
-from api.pages.views.timeline import TimelineCurve, build_timeline, choose_main_metric, list_time_ranges
+from api.pages.views.timeline import (
+    TimelineCurve,
+    build_timeline,
+    choose_main_metric,
+    list_time_ranges,
+)
 from api.rest.dependencies import CursorParam, IncidentNumberParam, JobRefParam, ServerContext
 from keepstep.common.formatting.failure_cost import describe_lost_work
 from orchestrator.core.insights import job_warnings
 from orchestrator.core.insights.failure_advice import advise_after_failure
-from orchestrator.core.insights.work_at_risk import describe_copy, describe_cost, estimate_work_at_risk
+from orchestrator.core.insights.work_at_risk import (
+    describe_copy,
+    describe_cost,
+    estimate_work_at_risk,
+)
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import JobState
 from orchestrator.core.submission.spec_defaults import chosen_values
@@ -65,23 +74,43 @@ async def job_page(
     """An unknown metric or range shows the default, because both come and go while a job runs."""
     job = await _THREADS.run(here.service.job, ref)
     if job.set_state is not None:
-        return await threads.get_metrics_pool(job.spec.checkpoint.storage).run(_render_experiment, request, here, job, sort, descending)
+        return await threads.get_metrics_pool(job.spec.checkpoint.storage).run(
+            _render_experiment, request, here, job, sort, descending
+        )
     ledger, incidents = await _THREADS.run(_read_records, here, job)
     attempts = [attempt for attempt, _ in ledger.attempts]
     offered = list_time_ranges(job, attempts, incidents, here.clock.now()) if attempts else {}
     span = span if span in offered else "all"
     curve = TimelineCurve()
     if attempts:
-        read = partial(_read_curve, here.metrics_of(job), metric, None if span == "all" else offered[span][1].low)
+        read = partial(
+            _read_curve,
+            here.metrics_of(job),
+            metric,
+            None if span == "all" else offered[span][1].low,
+        )
         wait_s = POLL_WAIT_S if rendering.is_poll(request) else FIRST_WAIT_S
         try:
             curve = await threads.get_metrics_pool(job.spec.checkpoint.storage).within(wait_s, read)
         except Unavailable as error:
             curve = TimelineCurve(problem=str(error))
-    return await _THREADS.run(_render_overview, request, here, job, ledger, incidents, curve, offered, span, await _list_outputs(here, job))
+    return await _THREADS.run(
+        _render_overview,
+        request,
+        here,
+        job,
+        ledger,
+        incidents,
+        curve,
+        offered,
+        span,
+        await _list_outputs(here, job),
+    )
 
 
-def _render_experiment(request: Request, here: UseCases, job: Job, sort: int | None, descending: bool) -> Response:
+def _render_experiment(
+    request: Request, here: UseCases, job: Job, sort: int | None, descending: bool
+) -> Response:
     """``sort``: the number of a column of a sweep's table."""
     report = here.reports.report(job, MEMBERS)
     is_sweep = job.spec.sweep is not None
@@ -109,41 +138,65 @@ async def _list_outputs(here: UseCases, job: Job) -> list[JobFileEntry]:
 
 
 @router.get("/incidents")
-def incidents_page(request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None) -> Response:
+def incidents_page(
+    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+) -> Response:
     job = here.service.job(ref)
     return _render_list(
         request,
         here,
         job,
         "incidents",
-        *_list_incident_views(here, job, here.queries.brief_incidents(job.id), _read_warnings(here, job), PAGE, cursor),
+        *_list_incident_views(
+            here, job, here.queries.brief_incidents(job.id), _read_warnings(here, job), PAGE, cursor
+        ),
     )
 
 
 @router.get("/attempts")
-def attempts_page(request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None) -> Response:
+def attempts_page(
+    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+) -> Response:
     job = here.service.job(ref)
-    return _render_list(request, here, job, "attempts", *paginate(here.costs.ledger(job).attempts[::-1], PAGE, cursor))
+    return _render_list(
+        request,
+        here,
+        job,
+        "attempts",
+        *paginate(here.costs.ledger(job).attempts[::-1], PAGE, cursor),
+    )
 
 
 @router.get("/ranks")
-def ranks_page(request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None) -> Response:
+def ranks_page(
+    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+) -> Response:
     job = here.service.job(ref)
     newest = here.queries.attempt(job.id, job.attempt)
     rows = performance.build_rank_rows(newest.ranks if newest else ())
-    return _render_list(request, here, job, "ranks", *paginate(rows, 2 * PAGE, cursor), newest=newest)
+    return _render_list(
+        request, here, job, "ranks", *paginate(rows, 2 * PAGE, cursor), newest=newest
+    )
 
 
 @router.get("/checkpoints")
-def checkpoints_page(request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None) -> Response:
+def checkpoints_page(
+    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+) -> Response:
     job = here.service.job(ref)
-    return _render_list(request, here, job, "checkpoints", *here.queries.checkpoints(job.id, PAGE, cursor))
+    return _render_list(
+        request, here, job, "checkpoints", *here.queries.checkpoints(job.id, PAGE, cursor)
+    )
 
 
 @router.get("/events")
-def events_page(request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None) -> Response:
+def events_page(
+    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+) -> Response:
     job = here.service.job(ref)
-    return _render_list(request, here, job, "events", *here.queries.events(job.id, PAGE, cursor, newest_first=True))
+    return _render_list(
+        request, here, job, "events", *here.queries.events(job.id, PAGE, cursor, newest_first=True)
+    )
 
 
 @router.get("/incidents/{attempt}/{generation}")
@@ -158,9 +211,18 @@ def incident_page(
     job = here.service.job(ref)
     incident = here.service.incident(job.id, attempt, generation, number)
     view = IncidentView(
-        incident, here.costs.of_incident(incident).cost(), job_warnings.select_incident_warnings(incident, _read_warnings(here, job))
+        incident,
+        here.costs.of_incident(incident).cost(),
+        job_warnings.select_incident_warnings(incident, _read_warnings(here, job)),
     )
-    return _page(request, "job/incident.html", job=job, incident=incident, view=view, currency=here.costs.currency)
+    return _page(
+        request,
+        "job/incident.html",
+        job=job,
+        incident=incident,
+        view=view,
+        currency=here.costs.currency,
+    )
 
 
 def _read_records(here: UseCases, job: Job) -> tuple[JobLedger, list[Incident]]:
@@ -172,7 +234,10 @@ def _read_warnings(here: UseCases, job: Job) -> list[JobEvent]:
 
 
 def _read_curve(history: MetricHistory, wanted: str, since: float | None) -> TimelineCurve:
-    """Read one metric from the Unix time ``since`` on. The history is ordered by step, so a first, coarse read finds that step."""
+    """Read one metric from the Unix time ``since`` on.
+
+    The history is ordered by step, so a first, coarse read finds that step.
+    """
     names = history.names()
     name = wanted if wanted in names else choose_main_metric(names)
     if name is None:
@@ -180,7 +245,10 @@ def _read_curve(history: MetricHistory, wanted: str, since: float | None) -> Tim
 
     def read(from_step: int) -> list[TimelinePoint]:
         found = history.curves([name], from_step, points=POINTS).get(name, [])
-        return [TimelinePoint(step, datetime.fromisoformat(at).timestamp(), mean, low, high) for step, at, mean, low, high in found]
+        return [
+            TimelinePoint(step, datetime.fromisoformat(at).timestamp(), mean, low, high)
+            for step, at, mean, low, high in found
+        ]
 
     points = read(0)
     if since is not None:
@@ -221,7 +289,9 @@ def _render_overview(
         headline=build_headline(job, ledger.totals, forecast, reports, now),
         rail=strips.draw_progress_bar,
         main_metric=choose_main_metric(job.metrics),
-        run=build_timeline(offered[span][1], attempts, incidents, checkpoints, curve, now) if attempts else None,
+        run=build_timeline(offered[span][1], attempts, incidents, checkpoints, curve, now)
+        if attempts
+        else None,
         draw=draw_timeline,
         curve=curve,
         ranges=offered,
@@ -241,37 +311,67 @@ def _render_overview(
         chosen=chosen_values(job.spec, job.chosen),
         protection_cost=describe_cost(job),
         losses=[
-            describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine) for loss in estimate_work_at_risk(job) or ()
+            describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine)
+            for loss in estimate_work_at_risk(job) or ()
         ],
         copy_message=describe_copy(job),
     )
 
 
 def _list_incident_views(
-    here: UseCases, job: Job, incidents: list[Incident], warnings: list[JobEvent], limit: int, cursor: str | None
+    here: UseCases,
+    job: Job,
+    incidents: list[Incident],
+    warnings: list[JobEvent],
+    limit: int,
+    cursor: str | None,
 ) -> tuple[list[IncidentView], str | None]:
-    """Return a page of incidents with their costs and warnings, newest first, and the next cursor."""
+    """Return a page of incidents with their costs and warnings, newest first, and the
+    next cursor.
+    """
     indexes, following = paginate(range(len(incidents))[::-1], limit, cursor)
     views = {
-        index: IncidentView(incidents[index], warnings=job_warnings.select_incident_warnings(incidents[index], warnings))
+        index: IncidentView(
+            incidents[index],
+            warnings=job_warnings.select_incident_warnings(incidents[index], warnings),
+        )
         for index in indexes
     }
     if not indexes or here.costs.currency is None:
         return [*views.values()], following
     costs = here.costs.sum_by_incident(job.id, incidents, indexes[-1])
-    return [replace(view, cost=costs[index - indexes[-1]].cost()) for index, view in views.items()], following
+    return [
+        replace(view, cost=costs[index - indexes[-1]].cost()) for index, view in views.items()
+    ], following
 
 
 def _render_list(
-    request: Request, here: UseCases, job: Job, kind: str, rows: Sequence[object], following: str | None, **more: Any
+    request: Request,
+    here: UseCases,
+    job: Job,
+    kind: str,
+    rows: Sequence[object],
+    following: str | None,
+    **more: Any,
 ) -> Response:
-    return _page(request, "job/list.html", job=job, kind=kind, rows=rows, following=following, currency=here.costs.currency, **more)
+    return _page(
+        request,
+        "job/list.html",
+        job=job,
+        kind=kind,
+        rows=rows,
+        following=following,
+        currency=here.costs.currency,
+        **more,
+    )
 
 
 def _list_trials(here: UseCases, study: Job) -> list[Job]:
     """Return the newest trials, oldest first. Large specs need several pages."""
     trials, cursor = here.queries.jobs(None, {}, MEMBERS, None, member_of=study.id)
     while cursor and len(trials) < MEMBERS:
-        more, cursor = here.queries.jobs(None, {}, MEMBERS - len(trials), cursor, member_of=study.id)
+        more, cursor = here.queries.jobs(
+            None, {}, MEMBERS - len(trials), cursor, member_of=study.id
+        )
         trials += more
     return trials[::-1]

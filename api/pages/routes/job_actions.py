@@ -28,7 +28,14 @@ class DrillForm(DrillRequest):
 
 def _make_confirmation_route(action: str) -> Callable[..., Response]:
     def confirm(here: ServerContext, request: Request, ref: JobRefParam) -> Response:
-        return render_page(request, "job/confirm.html", job=here.service.job(ref), action=action, faults=FAULTS, key=uuid.uuid4())
+        return render_page(
+            request,
+            "job/confirm.html",
+            job=here.service.job(ref),
+            action=action,
+            faults=FAULTS,
+            key=uuid.uuid4(),
+        )
 
     return confirm
 
@@ -55,7 +62,13 @@ def resume(here: ServerContext, ref: JobRefParam) -> Response:
 @router.get("/limit")
 def confirm_limit(here: ServerContext, request: Request, ref: JobRefParam) -> Response:
     job = here.service.job(ref)
-    return render_page(request, "job/limit.html", job=job, forecast=here.costs.forecast([job])[job.id], currency=here.costs.currency)
+    return render_page(
+        request,
+        "job/limit.html",
+        job=job,
+        forecast=here.costs.forecast([job])[job.id],
+        currency=here.costs.currency,
+    )
 
 
 @router.post("/limit")
@@ -69,7 +82,12 @@ def set_limit(here: ServerContext, ref: JobRefParam, form: CheckedForm) -> Respo
 def drill(here: ServerContext, ref: JobRefParam, form: CheckedForm) -> Response:
     asked = validate_form(DrillForm, form)
     if not here.use_ticket(f"drill {asked.key}", here.clock.now()):
-        raise HttpError(409, "form_used", "this form was sent twice, and only the first time counts. See the job's events for the result")
+        raise HttpError(
+            409,
+            "form_used",
+            "this form was sent twice, and only the first time counts. "
+            "See the job's events for the result",
+        )
     here.drills.drill(ref, asked.fault, asked.rank)
     return redirect(f"/jobs/{here.service.job(ref).id}")
 

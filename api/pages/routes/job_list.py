@@ -41,9 +41,13 @@ def jobs_page(
 
     def link(**changes: str | None) -> str:
         query = {"state": state, "q": q, "label": label, "project": project, "user": user} | changes
-        return f"/jobs?{urlencode({name: value for name, value in query.items() if value})}".removesuffix("?")
+        return (
+            f"/jobs?{urlencode({name: value for name, value in query.items() if value})}"
+        ).removesuffix("?")
 
-    jobs, following = here.queries.jobs(state, labels, threads.PAGE, cursor, q, active_first=True, project=project, user=user)
+    jobs, following = here.queries.jobs(
+        state, labels, threads.PAGE, cursor, q, active_first=True, project=project, user=user
+    )
     totals = here.costs.sum_by_job([job.id for job in jobs])
     forecasts = here.costs.forecast(jobs, only_limited=True)
     incidents = here.queries.incident_steps([job.id for job in jobs if not job.state.final])
@@ -51,12 +55,26 @@ def jobs_page(
     return render_page(
         request,
         "jobs/list.html",
-        rows=[job_list.build_job_row(job, totals[job.id], forecasts[job.id], incidents.get(job.id, ()), here.clock.now()) for job in jobs],
+        rows=[
+            job_list.build_job_row(
+                job, totals[job.id], forecasts[job.id], incidents.get(job.id, ()), here.clock.now()
+            )
+            for job in jobs
+        ],
         currency=here.costs.currency,
         states=STATES,
         all_counts=all_counts,
-        counts=here.queries.job_counts(labels, q, project, user) if labels or q or project or user else all_counts,
-        chosen={"state": state, "q": q, "label": label, "project": project, "user": user, "cursor": cursor},
+        counts=here.queries.job_counts(labels, q, project, user)
+        if labels or q or project or user
+        else all_counts,
+        chosen={
+            "state": state,
+            "q": q,
+            "label": label,
+            "project": project,
+            "user": user,
+            "cursor": cursor,
+        },
         problem=problem,
         following=following,
         link=link,
@@ -71,7 +89,9 @@ def _summarize_cluster(here: UseCases) -> dict[str, object]:
         "capacity": capacity,
         "barcode": draw_capacity_strip(capacity),
         "uses": USES,
-        "urgent": sum(nodes.rate_urgency(record) is nodes.NodeUrgency.NEEDS_YOU for record in records),
+        "urgent": sum(
+            nodes.rate_urgency(record) is nodes.NodeUrgency.NEEDS_YOU for record in records
+        ),
         "alarms": here.nodes.raised_alarms(),
         "problem": here.status.cluster_problem(),
     }

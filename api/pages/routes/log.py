@@ -1,4 +1,7 @@
-"""The log of a job. The job's page loads its lines from here too, so that slow storage does not delay it."""
+"""The log of a job.
+
+The job's page loads its lines from here too, so that slow storage does not delay it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,9 @@ from orchestrator.errors import Unavailable
 WAIT_S = MAX_S + 2
 router = APIRouter()
 OptionalNumberParam = Annotated[
-    NonNegativeInt | None, BeforeValidator(lambda text: text or None), Query(description="0 or more; empty means all.")
+    NonNegativeInt | None,
+    BeforeValidator(lambda text: text or None),
+    Query(description="0 or more; empty means all."),
 ]
 LogSearchParam = Annotated[str, Query(max_length=200, description="At most 200 characters.")]
 
@@ -47,8 +52,14 @@ async def log(
 
     def render() -> Response:
         lines = build_log_rows(found, search)
-        result = {"lines": lines, "complete": found.complete and len(lines) == len(found.lines), "problem": problem}
+        result = {
+            "lines": lines,
+            "complete": found.complete and len(lines) == len(found.lines),
+            "problem": problem,
+        }
         wanted = {"search": search, "rank": rank, "generation": generation}
-        return render_page(request, "job/log_page.html", status, job=job, log_wanted=wanted, log_result=result)
+        return render_page(
+            request, "job/log_page.html", status, job=job, log_wanted=wanted, log_result=result
+        )
 
     return await threads.STREAMS.run(render)

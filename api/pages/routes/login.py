@@ -20,7 +20,8 @@ SINGLE_SIGN_ON_S = 12 * 3600  # then the provider is asked again, which may have
 # Browsers read //host and /\host as another site, and drop tabs and line breaks first.
 LOCAL = re.compile(r"/(?![/\\])[!-~]{0,999}")
 NOT_REVOKED = (
-    "this browser is signed out, but the database did not answer, so copies of its cookie stay valid. If there may be any, change the token"
+    "this browser is signed out, but the database did not answer, "
+    "so copies of its cookie stay valid. If there may be any, change the token"
 )
 public = APIRouter()
 router = APIRouter()
@@ -46,7 +47,11 @@ async def login_form(request: Request, next: str = HOME, code: str = "") -> Resp
     principal = None if link_id is None else await known.verify_ticket(request, link_id)
     # Else another site could swap the session.
     if principal and present and present.user != principal.user:
-        raise HttpError(403, "cross_origin", f"this link is for {principal.user}, but you are {present.user}; sign out first")
+        raise HttpError(
+            403,
+            "cross_origin",
+            f"this link is for {principal.user}, but you are {present.user}; sign out first",
+        )
     if link_id is not None and principal and await known.sessions.use_link(link_id):
         return await _start_session(request, principal, wanted, "with a login link")
     if present:
@@ -60,7 +65,11 @@ async def login_form(request: Request, next: str = HOME, code: str = "") -> Resp
 async def sign_in(request: Request) -> Response:
     """Exchange a token for a session."""
     if not connections.is_small_login(request.scope):
-        raise HttpError(413, "body_too_large", f"the login form may have {connections.LOGIN_BYTES} bytes; paste only the token")
+        raise HttpError(
+            413,
+            "body_too_large",
+            f"the login form may have {connections.LOGIN_BYTES} bytes; paste only the token",
+        )
     fields = await forms.read_form_fields(request)
     known = credentials.get_verifier(request)
     wanted = choose_redirect_path(fields.get("next", HOME))
@@ -68,8 +77,14 @@ async def sign_in(request: Request) -> Response:
     if principal is None:
         await known.refuse(request, "the token is unknown, revoked or expired")
         return _render_login_form(request, wanted, "token")
-    if principal.token is not None and "origin" in request.headers and not sessions.is_same_origin(request.headers):
-        raise HttpError(403, "cross_origin", "another site tried to sign you in as one of its users")
+    if (
+        principal.token is not None
+        and "origin" in request.headers
+        and not sessions.is_same_origin(request.headers)
+    ):
+        raise HttpError(
+            403, "cross_origin", "another site tried to sign you in as one of its users"
+        )
     return await _start_session(request, principal, wanted, "with a token")
 
 
@@ -91,7 +106,9 @@ async def from_provider(request: Request) -> Response:
             email = await provider.email(request)
         principal = await credentials.LOOKUPS.ask(known.users.sign_in, email, SINGLE_SIGN_ON_S)
         if principal is None:
-            raise single_sign_on.SignInError(f"KeepStep has no user {email[:200]}; ask an admin to add you")
+            raise single_sign_on.SignInError(
+                f"KeepStep has no user {email[:200]}; ask an admin to add you"
+            )
     except single_sign_on.SignInError as error:
         await known.refuse(request, str(error))
         return _render_login_form(request, wanted, "provider", str(error))
@@ -105,9 +122,19 @@ def _require_provider(request: Request) -> single_sign_on.OidcProvider:
     return provider
 
 
-def _render_login_form(request: Request, wanted: str, refused: str | None, why: str = "") -> Response:
+def _render_login_form(
+    request: Request, wanted: str, refused: str | None, why: str = ""
+) -> Response:
     has_provider = single_sign_on.get_provider(request) is not None
-    return render_page(request, "login.html", 403 if refused else 200, next=wanted, refused=refused, why=why, has_provider=has_provider)
+    return render_page(
+        request,
+        "login.html",
+        403 if refused else 200,
+        next=wanted,
+        refused=refused,
+        why=why,
+        has_provider=has_provider,
+    )
 
 
 @router.post(auth.LOGOUT)
@@ -117,7 +144,9 @@ async def sign_out(request: Request) -> Response:
         await credentials.get_verifier(request).sessions.revoke(request)
         response: Response = redirect("/login")
     except Unavailable:
-        response = await request.app.exception_handlers[HttpError](request, HttpError(503, "unavailable", NOT_REVOKED))
+        response = await request.app.exception_handlers[HttpError](
+            request, HttpError(503, "unavailable", NOT_REVOKED)
+        )
     return _with_cookie(request, response, "", 0)
 
 
@@ -129,12 +158,25 @@ async def _start_session(request: Request, principal: Principal, path: str, how:
     with suppress(Unavailable):
         current = await known.sessions.active(request)
         await known.record_login(request, principal, how)
-    return _with_cookie(request, redirect(path), known.sessions.create(principal, current), sessions.SESSION_S)
+    return _with_cookie(
+        request, redirect(path), known.sessions.create(principal, current), sessions.SESSION_S
+    )
 
 
 def _with_cookie(request: Request, response: Response, value: str, lifetime_s: int) -> Response:
     # A client that fakes these headers only restricts its own cookie.
-    schemes = (request.scope["scheme"], request.headers.get("x-forwarded-proto", ""), request.headers.get("origin", ""))
+    schemes = (
+        request.scope["scheme"],
+        request.headers.get("x-forwarded-proto", ""),
+        request.headers.get("origin", ""),
+    )
     secure = any(scheme.startswith("https") for scheme in schemes)
-    response.set_cookie(credentials.get_verifier(request).sessions.cookie, value, lifetime_s, secure=secure, httponly=True, samesite="lax")
+    response.set_cookie(
+        credentials.get_verifier(request).sessions.cookie,
+        value,
+        lifetime_s,
+        secure=secure,
+        httponly=True,
+        samesite="lax",
+    )
     return response

@@ -30,12 +30,16 @@ BREAKER = "/nodes/-/breaker/reset"  # too deep to collide with the page of a nod
 
 
 @router.get("/nodes")
-def nodes_page(request: Request, here: ServerContext, q: JobSearchParam = "", cursor: CursorParam = None) -> Response:
+def nodes_page(
+    request: Request, here: ServerContext, q: JobSearchParam = "", cursor: CursorParam = None
+) -> Response:
     records = here.nodes.stored_records()
     q = q.strip()
     urgency = {record.name: nodes.rate_urgency(record) for record in records}
     found = [record for record in records if not q or nodes.matches_search(record, q)]
-    on_page, following = paginate(sorted(found, key=lambda record: urgency[record.name]), threads.PAGE, cursor)
+    on_page, following = paginate(
+        sorted(found, key=lambda record: urgency[record.name]), threads.PAGE, cursor
+    )
     shown = here.nodes.explain(on_page)
     usage = here.nodes.usage(shown)
     return render_page(
@@ -72,18 +76,33 @@ def node_page(request: Request, here: ServerContext, name: NodeRefParam) -> Resp
 
 
 @router.get("/nodes/{name}/{action}")
-def confirm_node_action(request: Request, here: ServerContext, name: NodeRefParam, action: Literal[NodeActionName, "act"]) -> Response:
+def confirm_node_action(
+    request: Request,
+    here: ServerContext,
+    name: NodeRefParam,
+    action: Literal[NodeActionName, "act"],
+) -> Response:
     record = here.nodes.stored_node(name).record
-    return _render_confirmation(request, record, nodes.list_node_actions(record) if action == "act" else [action], {})
+    return _render_confirmation(
+        request, record, nodes.list_node_actions(record) if action == "act" else [action], {}
+    )
 
 
 @router.post("/nodes/{name}/{action}")
-def act_on_node(request: Request, here: ServerContext, name: NodeRefParam, action: NodeActionName, form: CheckedForm) -> Response:
+def act_on_node(
+    request: Request,
+    here: ServerContext,
+    name: NodeRefParam,
+    action: NodeActionName,
+    form: CheckedForm,
+) -> Response:
     try:
         service, reason = _read_actor_and_reason(here, form)
         match action:
             case "cordon" | "drain":
-                view = service.cordon(name, reason, Wish.DRAINING if action == "drain" else Wish.CORDONED)
+                view = service.cordon(
+                    name, reason, Wish.DRAINING if action == "drain" else Wish.CORDONED
+                )
             case "uncordon":
                 view = service.uncordon(name, reason, force="force" in form)
             case "check":
@@ -91,7 +110,9 @@ def act_on_node(request: Request, here: ServerContext, name: NodeRefParam, actio
             case "clear":
                 view = service.clear(name, reason, form.get("condition") or None)
     except RefusedError as refused:
-        return _render_confirmation(request, here.nodes.stored_node(name).record, [action], form, refused)
+        return _render_confirmation(
+            request, here.nodes.stored_node(name).record, [action], form, refused
+        )
     return redirect(nodes.node_page_path(view.record))
 
 
@@ -111,9 +132,14 @@ def reset_breaker(request: Request, here: ServerContext, form: CheckedForm) -> R
 
 
 def _read_actor_and_reason(here: UseCases, form: CheckedForm) -> tuple[NodeService, str]:
-    """Return the operations in the actor's name, and the reason. Raises Refused if the fields break the limits of the REST API."""
+    """Return the operations in the actor's name, and the reason.
+
+    Raises Refused if the fields break the limits of the REST API.
+    """
     try:
-        asked = validate_form(NodeRequest, {"reason": form.get("reason", ""), "actor": form.get("actor", "").strip()})
+        asked = validate_form(
+            NodeRequest, {"reason": form.get("reason", ""), "actor": form.get("actor", "").strip()}
+        )
     except InvalidSpecError as error:
         first = error.problems[0]
         raise RefusedError("invalid_input", first.message, first.field) from error
@@ -121,9 +147,20 @@ def _read_actor_and_reason(here: UseCases, form: CheckedForm) -> tuple[NodeServi
 
 
 def _render_confirmation(
-    request: Request, record: NodeRecord, actions: list[str], form: CheckedForm, refused: RefusedError | None = None
+    request: Request,
+    record: NodeRecord,
+    actions: list[str],
+    form: CheckedForm,
+    refused: RefusedError | None = None,
 ) -> Response:
     status = 200 if refused is None else 422 if refused.field else 409
     return render_page(
-        request, "nodes/confirm.html", status, record=record, path=nodes.node_page_path(record), actions=actions, form=form, refused=refused
+        request,
+        "nodes/confirm.html",
+        status,
+        record=record,
+        path=nodes.node_page_path(record),
+        actions=actions,
+        form=form,
+        refused=refused,
     )

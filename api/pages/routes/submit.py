@@ -1,6 +1,7 @@
 """Submits and retries jobs in three stages: edit the spec, review it with its plan, start.
 
-Invariants: the form carries all state; only "start" creates a job; each review has its own idempotency key, so it starts at most one.
+Invariants: the form carries all state; only "start" creates a job; each review has its own
+idempotency key, so it starts at most one.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.spec.changes import with_changes
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.core.submission.spec_defaults import chosen_values, list_unset_fields, reopen_resources
+from orchestrator.core.submission.spec_defaults import (
+    chosen_values,
+    list_unset_fields,
+    reopen_resources,
+)
 from orchestrator.errors import ForbiddenError, NotFoundError, RefusedError, Unavailable
 from orchestrator.services.jobs.service import require_verb_allowed
 from orchestrator.use_cases import UseCases
@@ -37,12 +42,17 @@ THREADS = threads.RequestPool("submit-form")
 
 
 class SubmissionDraft(BaseModel):
-    """The fields of the form. ``bundle``: code that was chosen at an earlier stage. ``step``: where a retry starts."""
+    """The fields of the form.
+
+    ``bundle``: code that was chosen at an earlier stage. ``step``: where a retry starts.
+    """
 
     stage: Literal["edit", "review", "start"] = "review"
     spec: str = ""
     bundle: str = Field(default="", max_length=64, description="A SHA-256, 64 hex digits.")
-    code_of: str = Field(default="", max_length=200, description="A job's id or name, at most 200 characters.")
+    code_of: str = Field(
+        default="", max_length=200, description="A job's id or name, at most 200 characters."
+    )
     step: str = Field(default="", max_length=200, description="A number, at most 200 characters.")
     key: uuid.UUID = Field(default_factory=uuid.uuid4)
 
@@ -59,7 +69,9 @@ def submit_form(request: Request) -> Response:
 def retry_form(here: ServerContext, request: Request, ref: JobRefParam) -> Response:
     parent = here.service.job(ref)
     require_verb_allowed(JobVerb.RETRY, parent)
-    return _render_editor(request, parent, SubmissionDraft(spec=spec_form.format_spec(_submitted_spec(parent))))
+    return _render_editor(
+        request, parent, SubmissionDraft(spec=spec_form.format_spec(_submitted_spec(parent)))
+    )
 
 
 @router.post("/submit")
@@ -68,12 +80,23 @@ async def submit(here: ServerContext, request: Request, form: forms.CheckedForm)
 
 
 @router.post("/jobs/{ref}/retry")
-async def retry(here: ServerContext, request: Request, ref: JobRefParam, form: forms.CheckedForm) -> Response:
-    return await _advance(here, request, await THREADS.run(here.service.job, ref), forms.validate_form(SubmissionDraft, form))
+async def retry(
+    here: ServerContext, request: Request, ref: JobRefParam, form: forms.CheckedForm
+) -> Response:
+    return await _advance(
+        here,
+        request,
+        await THREADS.run(here.service.job, ref),
+        forms.validate_form(SubmissionDraft, form),
+    )
 
 
-async def _advance(here: UseCases, request: Request, parent: Job | None, draft: SubmissionDraft) -> Response:
-    """Go to the stage that the form asks for, or back to the editor with what was typed and what is wrong."""
+async def _advance(
+    here: UseCases, request: Request, parent: Job | None, draft: SubmissionDraft
+) -> Response:
+    """Go to the stage that the form asks for, or back to the editor with what was typed and what is
+    wrong.
+    """
     if draft.stage != "start":
         here.principal.audit(action="JobDraft")
     if draft.stage == "edit":
@@ -81,16 +104,32 @@ async def _advance(here: UseCases, request: Request, parent: Job | None, draft: 
     try:
         draft.bundle = await _choose_bundle(here, draft, forms.get_uploaded_file(request))
         draft.code_of = ""
-        spec = await THREADS.run(spec_form.parse_spec, draft.spec, draft.bundle, parent.spec if parent else None)
-        if spec.bundle is not None and not await threads.BUNDLES.ask(here.bundles.renew, spec.bundle):
-            raise InvalidSpecError(FieldError("bundle", "the server does not have this code; choose a zip"))
+        spec = await THREADS.run(
+            spec_form.parse_spec, draft.spec, draft.bundle, parent.spec if parent else None
+        )
+        if spec.bundle is not None and not await threads.BUNDLES.ask(
+            here.bundles.renew, spec.bundle
+        ):
+            raise InvalidSpecError(
+                FieldError("bundle", "the server does not have this code; choose a zip")
+            )
         if draft.stage == "review":
             return await THREADS.ask(_render_review, here, request, parent, draft, spec)
         return redirect(f"/jobs/{(await THREADS.run(_start, here, parent, draft, spec)).id}")
-    except (HttpError, BadBundleError, BadInput, ForbiddenError, InvalidSpecError, NotFoundError, RefusedError) as error:
+    except (
+        HttpError,
+        BadBundleError,
+        BadInput,
+        ForbiddenError,
+        InvalidSpecError,
+        NotFoundError,
+        RefusedError,
+    ) as error:
         return _render_editor(request, parent, draft, 422, *_list_problems(error))
     except Unavailable as error:
-        advice = "check the list of jobs before you try again" if draft.stage == "start" else "try again"
+        advice = (
+            "check the list of jobs before you try again" if draft.stage == "start" else "try again"
+        )
         return _render_editor(request, parent, draft, 503, FieldError("", f"{error}; {advice}"))
 
 
@@ -107,11 +146,15 @@ async def _choose_bundle(here: UseCases, draft: SubmissionDraft, upload: IO[byte
         return draft.bundle
     source = await THREADS.run(here.service.job, draft.code_of.strip())
     if source.spec.bundle is None:
-        raise InvalidSpecError(FieldError("code", f"job {source.id} has no code; choose another job or a zip"))
+        raise InvalidSpecError(
+            FieldError("code", f"job {source.id} has no code; choose another job or a zip")
+        )
     return source.spec.bundle
 
 
-def _render_review(here: UseCases, request: Request, parent: Job | None, draft: SubmissionDraft, spec: JobSpec) -> Response:
+def _render_review(
+    here: UseCases, request: Request, parent: Job | None, draft: SubmissionDraft, spec: JobSpec
+) -> Response:
     changes = spec_form.diff_specs(_submitted_spec(parent), spec) if parent else {}
     if parent is None:
         origin = here.validator.starts_from(here.validator.with_defaults(spec))
@@ -120,8 +163,19 @@ def _render_review(here: UseCases, request: Request, parent: Job | None, draft: 
         origin = here.submission.retry_starts_from(parent, draft.start_step())
     complete = here.validator.with_defaults(spec)
     warnings = here.validator.check_script(complete)
-    plan = serialize_plan(here.planner.plan(complete), origin, complete.caveat, chosen_values(complete, list_unset_fields(spec)), warnings)
-    shown = {"spec": complete, "yaml": spec_form.format_spec(spec), "changed": sorted(changes), "plan": plan}
+    plan = serialize_plan(
+        here.planner.plan(complete),
+        origin,
+        complete.caveat,
+        chosen_values(complete, list_unset_fields(spec)),
+        warnings,
+    )
+    shown = {
+        "spec": complete,
+        "yaml": spec_form.format_spec(spec),
+        "changed": sorted(changes),
+        "plan": plan,
+    }
     return render_page(request, "submit/review.html", 200, parent=parent, draft=draft, **shown)
 
 
@@ -132,11 +186,30 @@ def _submitted_spec(job: Job) -> JobSpec:
 def _start(here: UseCases, parent: Job | None, draft: SubmissionDraft, spec: JobSpec) -> Job:
     if parent is None:
         return here.submission.submit(spec, str(draft.key), fingerprint_spec(spec))[0]
-    return here.submission.retry(parent.id, draft.start_step(), str(draft.key), spec_form.diff_specs(_submitted_spec(parent), spec))[0]
+    return here.submission.retry(
+        parent.id,
+        draft.start_step(),
+        str(draft.key),
+        spec_form.diff_specs(_submitted_spec(parent), spec),
+    )[0]
 
 
-def _render_editor(request: Request, parent: Job | None, draft: SubmissionDraft, status: int = 200, *problems: FieldError) -> Response:
-    return render_page(request, "submit/edit.html", status, parent=parent, draft=draft, problems=problems, limits=LIMITS)
+def _render_editor(
+    request: Request,
+    parent: Job | None,
+    draft: SubmissionDraft,
+    status: int = 200,
+    *problems: FieldError,
+) -> Response:
+    return render_page(
+        request,
+        "submit/edit.html",
+        status,
+        parent=parent,
+        draft=draft,
+        problems=problems,
+        limits=LIMITS,
+    )
 
 
 def _list_problems(error: Exception) -> list[FieldError]:

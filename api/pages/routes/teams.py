@@ -1,4 +1,6 @@
-"""The pages about sharing the cluster: projects for everyone; users and the audit log for admins."""
+"""The pages about sharing the cluster: projects for everyone; users and the audit log for
+admins.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,13 @@ def projects_page(request: Request, here: ServerContext, cursor: CursorParam = N
 
 @router.get("/admin")
 def admin_page(request: Request, here: ServerContext) -> Response:
-    return render_page(request, "teams/admin.html", users=here.users.all(), tokens=here.users.tokens(), gaps=here.projects.isolation_gaps())
+    return render_page(
+        request,
+        "teams/admin.html",
+        users=here.users.all(),
+        tokens=here.users.tokens(),
+        gaps=here.projects.isolation_gaps(),
+    )
 
 
 @router.get("/audit")
@@ -52,23 +60,39 @@ def audit_page(
     chosen = drop_empty_filters(user=user, action=action, target=target)
     entries, following = here.audit(chosen, None, threads.PAGE, cursor)
     return render_page(
-        request, "teams/audit.html", entries=entries, chosen=chosen, query=urlencode(chosen), cursor=cursor, following=following
+        request,
+        "teams/audit.html",
+        entries=entries,
+        chosen=chosen,
+        query=urlencode(chosen),
+        cursor=cursor,
+        following=following,
     )
 
 
 @router.get("/audit/export")
 async def audit_export(
-    here: ServerContext, user: AuditFilterParam = "", action: AuditFilterParam = "", target: AuditFilterParam = ""
+    here: ServerContext,
+    user: AuditFilterParam = "",
+    action: AuditFilterParam = "",
+    target: AuditFilterParam = "",
 ) -> Response:
     """Send all entries as JSON Lines, in which no text can become a spreadsheet's formula."""
 
     def lines() -> Generator[str]:
         cursor = None
         while True:
-            entries, cursor = here.audit(drop_empty_filters(user=user, action=action, target=target), None, EXPORT_PAGE, cursor)
+            entries, cursor = here.audit(
+                drop_empty_filters(user=user, action=action, target=target),
+                None,
+                EXPORT_PAGE,
+                cursor,
+            )
             yield "".join(json.dumps(serialize_audit_entry(entry)) + "\n" for entry in entries)
             if cursor is None:
                 return
 
     headers = {"Content-Disposition": 'attachment; filename="audit.jsonl"'}
-    return StreamingResponse(_EXPORTS.each(lines()), media_type="application/jsonl", headers=headers)
+    return StreamingResponse(
+        _EXPORTS.each(lines()), media_type="application/jsonl", headers=headers
+    )

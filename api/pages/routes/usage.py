@@ -35,15 +35,24 @@ def usage_page(
     cursor: CursorParam = None,
     csv: bool = False,
 ) -> Response:
-    """``first`` and ``last`` are days in UTC, and both count. The default is 30 days. ``csv``: download the rows instead."""
+    """``first`` and ``last`` are days in UTC, and both count.
+
+    The default is 30 days. ``csv``: download the rows instead.
+    """
     today = datetime.fromtimestamp(here.clock.now(), UTC).date()
     last = last or today
     first = first or date.fromordinal(max(1, last.toordinal() - 29))
     if not 0 <= (last - first).days < MAX_DAYS:
-        message = f"must be the first day or up to {MAX_DAYS - 1:,} days after it; for longer periods, use `keepstep usage`"
+        message = (
+            f"must be the first day or up to {MAX_DAYS - 1:,} days after it; "
+            "for longer periods, use `keepstep usage`"
+        )
         raise validation_error([FieldProblem(field="last", message=message)])
     check_grouping(group_by)
-    since, until = (datetime.combine(day, time(), UTC).timestamp() + more for day, more in ((first, 0), (last, DAY)))
+    since, until = (
+        datetime.combine(day, time(), UTC).timestamp() + more
+        for day, more in ((first, 0), (last, DAY))
+    )
     if csv:
         return _download_csv(here, group_by, since, until, f"usage-{first}-to-{last}.csv")
     days, totals = here.costs.usage("day", since, until)
@@ -73,14 +82,22 @@ def usage_page(
         rows=rows,
         count=len(groups),
         labels=here.queries.label_names(),
-        existing=here.queries.job_names([row.key or "" for row in rows] if group_by == "job" else []),
+        existing=here.queries.job_names(
+            [row.key or "" for row in rows] if group_by == "job" else []
+        ),
         cursor=cursor,
         following=following,
     )
 
 
-def _download_csv(here: ServerContext, group_by: str, since: float, until: float, filename: str) -> Response:
+def _download_csv(
+    here: ServerContext, group_by: str, since: float, until: float, filename: str
+) -> Response:
     groups, _ = here.costs.usage(group_by, since, until)
     text = io.StringIO()
     write_csv([serialize_usage_group(group, here.costs.currency) for group in groups], text)
-    return Response(text.getvalue(), media_type="text/csv", headers={"Content-Disposition": f'attachment; filename="{filename}"'})
+    return Response(
+        text.getvalue(),
+        media_type="text/csv",
+        headers={"Content-Disposition": f'attachment; filename="{filename}"'},
+    )

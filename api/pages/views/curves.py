@@ -30,23 +30,47 @@ class JobCurve(NamedTuple):
         return next((step for step, _, mean, _, _ in self.points if mean is None), None)
 
 
-def build_comparison_chart(curves: Sequence[JobCurve], metric: str, by_time: bool = False) -> LineChart:
-    """Leave out jobs without values. Time counts from each job's own start, so that jobs of different days can be compared."""
+def build_comparison_chart(
+    curves: Sequence[JobCurve], metric: str, by_time: bool = False
+) -> LineChart:
+    """Leave out jobs without values.
+
+    Time counts from each job's own start, so that jobs of different days can be compared.
+    """
     drawn = [curve for curve in curves if curve.points]
-    xs = [_elapsed_seconds(curve) if by_time else [float(point[0]) for point in curve.points] for curve in drawn]
+    xs = [
+        _elapsed_seconds(curve) if by_time else [float(point[0]) for point in curve.points]
+        for curve in drawn
+    ]
     axis = ChartAxis("Step", formats.count)
     unit = 1
     if by_time:
         longest = max((max(each) for each in xs), default=0.0)
-        word, unit = next(((word, seconds) for word, seconds in UNITS.items() if longest >= 3 * seconds), ("Seconds", 1))
+        word, unit = next(
+            ((word, seconds) for word, seconds in UNITS.items() if longest >= 3 * seconds),
+            ("Seconds", 1),
+        )
         axis = ChartAxis(f"{word} since the job started", from_zero=True)
     namesakes = Counter(curve.job.name for curve in drawn)
     series = []
     for (job, _, found, _), along in zip(drawn, xs, strict=True):
-        values = (point[2:] if len(drawn) <= MAX_BANDS else (point[2], None, None) for point in found)
-        points = [ChartPoint(x / unit, mean, low, high) for x, (mean, low, high) in zip(along, values, strict=True)]
-        series.append(ChartSeries(job.name if namesakes[job.name] == 1 else f"{job.name} ({job.id})", points, f"/jobs/{job.id}"))
-    return LineChart(f"{metric} by {'time' if by_time else 'step'}", axis, ChartAxis(metric, log=None), series)
+        values = (
+            point[2:] if len(drawn) <= MAX_BANDS else (point[2], None, None) for point in found
+        )
+        points = [
+            ChartPoint(x / unit, mean, low, high)
+            for x, (mean, low, high) in zip(along, values, strict=True)
+        ]
+        series.append(
+            ChartSeries(
+                job.name if namesakes[job.name] == 1 else f"{job.name} ({job.id})",
+                points,
+                f"/jobs/{job.id}",
+            )
+        )
+    return LineChart(
+        f"{metric} by {'time' if by_time else 'step'}", axis, ChartAxis(metric, log=None), series
+    )
 
 
 def _elapsed_seconds(curve: JobCurve) -> list[float]:

@@ -9,20 +9,36 @@ from api.pages.charts.axes import AxisScale, choose_time_ticks
 from api.pages.charts.lines import ChartAxis, ChartPoint, ChartSeries, LineChart
 from orchestrator.core.insights.gpu_use import GpuSample, PercentRange, is_gap
 
-PERCENT = ChartAxis("Mean of the GPUs, with the lowest and the highest", "{:.0f}%".format, ticks=(0, 25, 50, 75, 100))
+PERCENT = ChartAxis(
+    "Mean of the GPUs, with the lowest and the highest",
+    "{:.0f}%".format,
+    ticks=(0, 25, 50, 75, 100),
+)
 
 
 def build_gpu_chart(history: Sequence[GpuSample], since: float, now: float) -> LineChart | None:
-    """Return the chart from the Unix time ``since`` on; None without a reading in that time. ``history``: oldest first."""
-    samples = [sample for sample in history if sample.at >= since and (sample.busy or sample.memory)]
+    """Return the chart from the Unix time ``since`` on; None without a reading in that time.
+
+    ``history``: oldest first.
+    """
+    samples = [
+        sample for sample in history if sample.at >= since and (sample.busy or sample.memory)
+    ]
     if not samples:
         return None
     first = samples[0].at
     labels = dict(choose_time_ticks(AxisScale(first, max(samples[-1].at, first + 1))))
-    time = ChartAxis("Time", lambda at: labels.get(at) or formats.when(at, now, seconds=True), ticks=list(labels))
+    time = ChartAxis(
+        "Time", lambda at: labels.get(at) or formats.when(at, now, seconds=True), ticks=list(labels)
+    )
     use = _build_points([(sample.at, sample.busy) for sample in samples])
     memory = _build_points([(sample.at, sample.memory) for sample in samples])
-    return LineChart("GPU use and memory", time, PERCENT, [ChartSeries("Use", use), ChartSeries("Memory", memory)])
+    return LineChart(
+        "GPU use and memory",
+        time,
+        PERCENT,
+        [ChartSeries("Use", use), ChartSeries("Memory", memory)],
+    )
 
 
 def _build_points(readings: Sequence[tuple[float, PercentRange | None]]) -> list[ChartPoint]:

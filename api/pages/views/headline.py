@@ -6,7 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.common.formatting.speed import format_speed
-from orchestrator.core.ledger.cost_forecast import CostForecast, ProjectedCostStop, estimate_stop_time
+from orchestrator.core.ledger.cost_forecast import (
+    CostForecast,
+    ProjectedCostStop,
+    estimate_stop_time,
+)
 from orchestrator.core.ledger.totals import FAILURES, LedgerTotals
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
@@ -32,7 +36,9 @@ class JobHeadline:
     lost_cost: float | None
 
 
-def build_headline(job: Job, totals: LedgerTotals, forecast: CostForecast, ranks: Sequence[RankReport], now: float) -> JobHeadline:
+def build_headline(
+    job: Job, totals: LedgerTotals, forecast: CostForecast, ranks: Sequence[RankReport], now: float
+) -> JobHeadline:
     recent = job.pace.recent
     step_s = recent.stepping_s / recent.steps if recent.steps > 0 else None
     quiet_s = now - max((rank.step_at for rank in ranks if rank.step_at), default=now)
@@ -40,7 +46,9 @@ def build_headline(job: Job, totals: LedgerTotals, forecast: CostForecast, ranks
         starts_at=estimated_start(job, now),
         ends_at=estimate_stop_time(job, forecast, now),
         speed=format_speed(job.pace.steps_per_second),
-        quiet_s=quiet_s if job.state is JobState.RUNNING and quiet_s > max(QUIET_S, QUIET_STEPS * (step_s or 0)) else None,
+        quiet_s=quiet_s
+        if job.state is JobState.RUNNING and quiet_s > max(QUIET_S, QUIET_STEPS * (step_s or 0))
+        else None,
         final_cost=forecast.cost,
         cost_stop=forecast.stop,
         lost_s=sum(totals.seconds.get(bucket, 0.0) for bucket in FAILURES),

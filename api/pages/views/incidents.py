@@ -56,13 +56,21 @@ ACTIONS = {
     FollowUp.RELAUNCH: ("move", "New attempt"),
     FollowUp.STOP: ("stop", "No restart"),
 }
-SOURCES = {Source.MEMORY: "memory", Source.PEER: "other nodes' memory", Source.STORAGE: "storage", Source.NONE: ""}
+SOURCES = {
+    Source.MEMORY: "memory",
+    Source.PEER: "other nodes' memory",
+    Source.STORAGE: "storage",
+    Source.NONE: "",
+}
 # The name, and the next step.
 CLASSES = {
     FailureClass.USER: ("Script", "Look for the cause in the script and its input."),
     FailureClass.OUT_OF_MEMORY: ("Memory", "Use a smaller batch, or give the job more memory."),
     FailureClass.DISK_FULL: ("Disk", "Free some space on that disk."),
-    FailureClass.INFRASTRUCTURE: ("Infrastructure", "If this happens again, check the nodes, the network and the storage."),
+    FailureClass.INFRASTRUCTURE: (
+        "Infrastructure",
+        "If this happens again, check the nodes, the network and the storage.",
+    ),
     FailureClass.INTERNAL: ("KeepStep", "Report this bug with the traceback below."),
     FailureClass.UNKNOWN: ("Unknown", "Read the log from just before the failure."),
 }
@@ -94,13 +102,17 @@ class IncidentView:
     @property
     def href(self) -> str:
         attempt, generation, number = self.record.key
-        return f"/jobs/{self.record.job_id}/incidents/{attempt}/{generation}" + (f"?number={number}" if number else "")
+        return f"/jobs/{self.record.job_id}/incidents/{attempt}/{generation}" + (
+            f"?number={number}" if number else ""
+        )
 
     @property
     def title(self) -> str:
         cause = self.record.cause
         rank = self.record.blamed_rank
-        title = TITLES.get(cause, cause).replace("{who}", "Training" if rank is None else f"Rank {rank}")
+        title = TITLES.get(cause, cause).replace(
+            "{who}", "Training" if rank is None else f"Rank {rank}"
+        )
         return f"Drill: {title}" if self.record.drill else title
 
     @property
@@ -131,23 +143,40 @@ class IncidentView:
     def phases(self) -> list[RecoveryPhaseRow]:
         phases: list[RecoveryPhaseRow] = []
         for name, words in PHASES.items():
-            if name in self.record.phases_ms and (name != "first_step" or self.record.recovery_seconds is not None):
-                phases.append(RecoveryPhaseRow(*words, sum(phase.ms for phase in phases), self.record.phases_ms[name]))
+            if name in self.record.phases_ms and (
+                name != "first_step" or self.record.recovery_seconds is not None
+            ):
+                phases.append(
+                    RecoveryPhaseRow(
+                        *words, sum(phase.ms for phase in phases), self.record.phases_ms[name]
+                    )
+                )
         return phases
 
     @property
     def stacks(self) -> list[tuple[list[int], str]]:
         """Return each distinct stack with its ranks: first the blamed rank's, then the rarest."""
         alike = defaultdict[str, list[int]](list)
-        for rank, text in sorted(self.record.stacks.items(), key=lambda item: (item[0] != self.record.blamed_rank, item[0])):
+        for rank, text in sorted(
+            self.record.stacks.items(),
+            key=lambda item: (item[0] != self.record.blamed_rank, item[0]),
+        ):
             alike[re.sub(r"process \d+", "", text)].append(rank)
-        groups = sorted(alike.values(), key=lambda ranks: (ranks[0] != self.record.blamed_rank, len(ranks)))
+        groups = sorted(
+            alike.values(), key=lambda ranks: (ranks[0] != self.record.blamed_rank, len(ranks))
+        )
         return [(ranks, self.record.stacks[ranks[0]]) for ranks in groups]
 
 
 def find_most_blamed_node(incidents: Sequence[Incident]) -> tuple[str, int] | None:
-    """Return the node with the most infrastructure failures and their number, if it has several, and at least half of them."""
-    names = [each.blamed_node_name for each in incidents if each.kind is FailureClass.INFRASTRUCTURE and not each.drill]
+    """Return the node with the most infrastructure failures and their number, if it has several,
+    and at least half of them.
+    """
+    names = [
+        each.blamed_node_name
+        for each in incidents
+        if each.kind is FailureClass.INFRASTRUCTURE and not each.drill
+    ]
     most = Counter(filter(None, names)).most_common(1)
     return most[0] if most and most[0][1] >= max(2, len(names) / 2) else None
 
@@ -155,4 +184,8 @@ def find_most_blamed_node(incidents: Sequence[Incident]) -> tuple[str, int] | No
 def find_longest_recovery(incidents: Sequence[Incident]) -> IncidentView | None:
     """Return the longest recovery, if there are several."""
     recovered = [each for each in incidents if each.recovery_seconds is not None]
-    return IncidentView(max(recovered, key=lambda each: each.recovery_seconds or 0)) if recovered[1:] else None
+    return (
+        IncidentView(max(recovered, key=lambda each: each.recovery_seconds or 0))
+        if recovered[1:]
+        else None
+    )

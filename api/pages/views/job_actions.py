@@ -22,5 +22,11 @@ ORDER = (JobVerb.SUSPEND, JobVerb.RESUME, JobVerb.RETRY, JobVerb.CANCEL, JobVerb
 
 def list_job_actions(job: Job) -> list[str]:
     """Return the actions that would change the job now."""
-    trains = job.state is JobState.RUNNING and job.desired is DesiredJobState.RUN and job.set_state is None
-    return ["drill"] * trains + [str(verb) for verb in ORDER if find_verb_effect(verb, job) is VerbEffect.DOES]
+    trains = (
+        job.state is JobState.RUNNING
+        and job.desired is DesiredJobState.RUN
+        and job.set_state is None
+    )
+    return ["drill"] * trains + [
+        str(verb) for verb in ORDER if find_verb_effect(verb, job) is VerbEffect.DOES
+    ]

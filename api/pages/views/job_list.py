@@ -10,7 +10,11 @@ from api.pages.charts.strips import draw_progress_bar
 from api.pages.formats import ago, count, plural
 from keepstep.common.formatting.speed import format_speed
 from keepstep.reasons import Reason
-from orchestrator.core.ledger.cost_forecast import CostForecast, ProjectedCostStop, estimate_stop_time
+from orchestrator.core.ledger.cost_forecast import (
+    CostForecast,
+    ProjectedCostStop,
+    estimate_stop_time,
+)
 from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import DesiredJobState, JobState
@@ -35,9 +39,19 @@ class JobRow:
     cost_stop: ProjectedCostStop | None
 
 
-def build_job_row(job: Job, totals: LedgerTotals, forecast: CostForecast, incident_steps: Sequence[int], now: float) -> JobRow:
+def build_job_row(
+    job: Job,
+    totals: LedgerTotals,
+    forecast: CostForecast,
+    incident_steps: Sequence[int],
+    now: float,
+) -> JobRow:
     goal = job.spec.success.steps
-    picture = draw_progress_bar(job.step, goal, incident_steps) if goal and job.step is not None and not job.state.final else ""
+    picture = (
+        draw_progress_bar(job.step, goal, incident_steps)
+        if goal and job.step is not None and not job.state.final
+        else ""
+    )
     pace = format_speed(steps_per_second(job))
     kind = f"{job.kind.capitalize()}, each job " * (job.set_state is not None)
     ends_at = estimate_stop_time(job, forecast, now)
@@ -72,12 +86,25 @@ def describe_progress(job: Job) -> str:
 
 def explain_state(job: Job, now: float) -> str:
     """Explain the job's state, unless state and progress say it all."""
-    if job.state in (JobState.SUCCEEDED, JobState.CANCELLED) and job.set_state is None and job.reason != Reason.PARENT_ENDED:
+    if (
+        job.state in (JobState.SUCCEEDED, JobState.CANCELLED)
+        and job.set_state is None
+        and job.reason != Reason.PARENT_ENDED
+    ):
         return ""
-    if job.set_state is None and job.state is JobState.RUNNING and job.desired is DesiredJobState.RUN and job.unreachable_since is None:
+    if (
+        job.set_state is None
+        and job.state is JobState.RUNNING
+        and job.desired is DesiredJobState.RUN
+        and job.unreachable_since is None
+    ):
         return "It has reported no steps." if job.step is None else ""
     parts = job.message.split("; ")
     start = estimated_start(job, now)
     if start is not None:
         parts.append(f"likely to start {ago(start, now) if start > now + 1 else 'now'}")
-    return " ".join(FIRST_WORD.sub(lambda word: word[0].capitalize(), part).removesuffix(".") + "." for part in parts if part)
+    return " ".join(
+        FIRST_WORD.sub(lambda word: word[0].capitalize(), part).removesuffix(".") + "."
+        for part in parts
+        if part
+    )

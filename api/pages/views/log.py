@@ -16,7 +16,9 @@ MAX_BYTES = 90_000  # of HTML, so that the page stays below 100 kB
 LINE_BYTES = 14
 MATCH_BYTES = 13
 HEADING_BYTES = 60
-UNPRINTABLE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f\u202a-\u202e\u2066-\u2069]")
+UNPRINTABLE = re.compile(
+    r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f\u202a-\u202e\u2066-\u2069]"
+)
 
 
 @dataclass(frozen=True)
@@ -34,7 +36,9 @@ class LogRow:
 def build_log_rows(found: LogSearchResult, search: str) -> list[LogRow]:
     """Return the newest lines that fit on a page, in time order.
 
-    Without times, each rank's lines stay together. Rank 0 then comes last, because most scripts print their progress there."""
+    Without times, each rank's lines stay together. Rank 0 then comes last, because most scripts
+    print their progress there.
+    """
     pattern = re.compile(re.escape(search), re.IGNORECASE)
     kept = list[LogRow]()
     size = 0
@@ -46,7 +50,9 @@ def build_log_rows(found: LogSearchResult, search: str) -> list[LogRow]:
             break
         match = pattern.search(text)
         start, end = match.span() if match else (0, 0)
-        kept.append(LogRow(line.generation, line.rank, line.at, text[:start], text[start:end], text[end:]))
+        kept.append(
+            LogRow(line.generation, line.rank, line.at, text[:start], text[start:end], text[end:])
+        )
     kept.reverse()
     by_rank = groupby(sorted(kept, key=lambda row: -row.rank), lambda row: row.rank)
     # A clock may jump back, so no sort.

@@ -1,4 +1,7 @@
-"""What the pages show about nodes: who needs a person, the heat map, and the cluster's capacity. PURE."""
+"""What the pages show about nodes: who needs a person, the heat map, and the cluster's capacity.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,10 @@ class HeatMapCell:
 
 @dataclass(frozen=True)
 class NodeRow:
-    """A node on a page. ``shape``: the symbol of its status. ``host``: cells for its CPU and memory."""
+    """A node on a page.
+
+    ``shape``: the symbol of its status. ``host``: cells for its CPU and memory.
+    """
 
     view: NodeView
     path: str
@@ -59,8 +65,15 @@ class NodeRow:
 
 
 def rate_urgency(record: NodeRecord) -> NodeUrgency:
-    has_problem = any(condition.action is not HealthAction.RECORD for condition in record.reported + record.found)
-    if not record.reachable or record.automatic or record.lacks_storage or (has_problem and record.faults):
+    has_problem = any(
+        condition.action is not HealthAction.RECORD for condition in record.reported + record.found
+    )
+    if (
+        not record.reachable
+        or record.automatic
+        or record.lacks_storage
+        or (has_problem and record.faults)
+    ):
         return NodeUrgency.NEEDS_YOU
     return NodeUrgency.NOTABLE if has_problem or record.cordon else NodeUrgency.FINE
 
@@ -82,7 +95,9 @@ def summarize_capacity(records: Sequence[NodeRecord]) -> CapacitySummary:
         idle = sum(int(node.free_gpus if on_gpus else node.free_cpus) for node in record.workers)
         if size:
             nodes[record.name] = (
-                {"used": size - idle, "free" if record.takes_jobs else "sick": idle} if record.reachable else {"none": size}
+                {"used": size - idle, "free" if record.takes_jobs else "sick": idle}
+                if record.reachable
+                else {"none": size}
             )
             for use, count in nodes[record.name].items():
                 total[use] += count
@@ -97,30 +112,56 @@ def shade_cell(percent: float | None) -> HeatMapCell:
 
 def build_gpu_cells(record: NodeRecord, usage: Usage) -> dict[int, HeatMapCell]:
     """Return a cell for each GPU that Ray or the monitor knows, by index."""
-    busy = dict.fromkeys(range(sum(node.gpus for node in record.workers))) | {gpu.index: gpu.busy_percent for gpu in usage.gpus}
+    busy = dict.fromkeys(range(sum(node.gpus for node in record.workers))) | {
+        gpu.index: gpu.busy_percent for gpu in usage.gpus
+    }
     worst = {condition.subject: condition.action for condition in reversed(record.conditions)}
-    return {index: _mark_cell(shade_cell(busy[index]), worst.get(f"GPU {index}")) for index in sorted(busy)}
+    return {
+        index: _mark_cell(shade_cell(busy[index]), worst.get(f"GPU {index}"))
+        for index in sorted(busy)
+    }
 
 
 def _mark_cell(cell: HeatMapCell, action: HealthAction | None) -> HeatMapCell:
     if action is None or action is HealthAction.RECORD:
         return cell
-    return HeatMapCell("u4 hot", f"{cell.text}!") if action is HealthAction.WARN else HeatMapCell("gone", "fault")
+    return (
+        HeatMapCell("u4 hot", f"{cell.text}!")
+        if action is HealthAction.WARN
+        else HeatMapCell("gone", "fault")
+    )
 
 
 def node_page_path(record: NodeRecord) -> str:
-    """Return the address of a node's page. It has the Ray id if the name cannot be part of a path."""
-    return f"/nodes/{record.seen.id if '/' in record.name or not record.name.strip('.') else quote(record.name)}"
+    """Return the address of a node's page.
+
+    It has the Ray id if the name cannot be part of a path.
+    """
+    is_unusable = "/" in record.name or not record.name.strip(".")
+    return f"/nodes/{record.seen.id if is_unusable else quote(record.name)}"
 
 
 def list_node_actions(record: NodeRecord) -> list[str]:
-    """Return the actions that make sense now. Cordon is the mildest and comes first, because Enter picks the first."""
-    possible = {"cordon": True, "drain": True, "uncordon": record.cordon, "check": record.is_worker, "clear": record.conditions}
+    """Return the actions that make sense now.
+
+    Cordon is the mildest and comes first, because Enter picks the first.
+    """
+    possible = {
+        "cordon": True,
+        "drain": True,
+        "uncordon": record.cordon,
+        "check": record.is_worker,
+        "clear": record.conditions,
+    }
     return [action for action, applies in possible.items() if applies]
 
 
 def split_remedy(view: NodeView) -> list[tuple[str, str]]:
-    """Split what to do into pairs of a text and the action that follows it, so that links can replace commands. The last has no action."""
+    """Split what to do into pairs of a text and the action that follows it, so that links can
+    replace commands.
+
+    The last has no action.
+    """
     pieces = COMMAND.split(view.advice.remedy) if view.advice.remedy else []
     return list(zip_longest(pieces[::2], pieces[1::2], fillvalue=""))
 
@@ -128,8 +169,19 @@ def split_remedy(view: NodeView) -> list[tuple[str, str]]:
 def build_node_row(view: NodeView, usage: Usage | None) -> NodeRow:
     record = view.record
     usage = usage or Usage()
-    shape = "quarantined" if record.reachable and rate_urgency(record) is NodeUrgency.NEEDS_YOU else SHAPES[view.advice.status]
+    shape = (
+        "quarantined"
+        if record.reachable and rate_urgency(record) is NodeUrgency.NEEDS_YOU
+        else SHAPES[view.advice.status]
+    )
     host = {"CPU": shade_cell(usage.cpu_percent), "Memory": shade_cell(usage.memory_percent)}
     return NodeRow(
-        view, node_page_path(record), rate_urgency(record), shape, usage, build_gpu_cells(record, usage), host, split_remedy(view)
+        view,
+        node_page_path(record),
+        rate_urgency(record),
+        shape,
+        usage,
+        build_gpu_cells(record, usage),
+        host,
+        split_remedy(view),
     )

@@ -56,7 +56,10 @@ class TimeShareRow(NamedTuple):
 
 
 class RankRow(NamedTuple):
-    """``own_work``: seconds per step. ``deviation``: its distance from the median, as a share of the median."""
+    """``own_work``: seconds per step.
+
+    ``deviation``: its distance from the median, as a share of the median.
+    """
 
     report: RankReport
     own_work: float | None
@@ -68,31 +71,61 @@ def split_held_time(totals: LedgerTotals) -> list[TimeShareRow]:
     found = []
     for color, (name, buckets) in USES.items():
         seconds = sum(totals.seconds.get(bucket, 0.0) for bucket in buckets)
-        found.append(TimeShareRow(color, name[0].upper() + name[1:], _name_buckets(buckets, totals), seconds, totals.basis.share(buckets)))
+        found.append(
+            TimeShareRow(
+                color,
+                name[0].upper() + name[1:],
+                _name_buckets(buckets, totals),
+                seconds,
+                totals.basis.share(buckets),
+            )
+        )
     return [use for use in found if use.share]
 
 
 def _name_buckets(buckets: Sequence[Bucket], totals: LedgerTotals) -> str:
     """Name the rows of `keepstep usage JOB` that share a color."""
-    return "; ".join(BUCKETS[bucket] for bucket in buckets if totals.basis.share([bucket])) if len(buckets) > 1 else ""
+    return (
+        "; ".join(BUCKETS[bucket] for bucket in buckets if totals.basis.share([bucket]))
+        if len(buckets) > 1
+        else ""
+    )
 
 
 def build_rank_rows(ranks: Sequence[RankReport]) -> list[RankRow]:
     work = {rank.rank: step.own_work for rank in ranks if (step := mean_step(rank.recent_times))}
     usual = median_low(work.values()) if len(work) > 1 else 0
-    rows = [RankRow(rank, work.get(rank.rank), work[rank.rank] / usual - 1 if usual and rank.rank in work else None) for rank in ranks]
+    rows = [
+        RankRow(
+            rank,
+            work.get(rank.rank),
+            work[rank.rank] / usual - 1 if usual and rank.rank in work else None,
+        )
+        for rank in ranks
+    ]
     return sorted(rows, key=lambda row: row.report.rank)
 
 
 def pick_notable_ranks(rows: Sequence[RankRow], limit: int) -> Sequence[RankRow]:
     """Return all rows if they fit. Else prefer failed ranks, then slow ones."""
-    return rows if len(rows) <= limit else sorted(rows, key=lambda row: (not has_failed(row.report), -(row.own_work or 0)))[:limit]
+    return (
+        rows
+        if len(rows) <= limit
+        else sorted(rows, key=lambda row: (not has_failed(row.report), -(row.own_work or 0)))[
+            :limit
+        ]
+    )
 
 
-def describe_rank_state(rank: RankReport, attempt_ended: bool, unreachable: bool) -> tuple[str, str]:
+def describe_rank_state(
+    rank: RankReport, attempt_ended: bool, unreachable: bool
+) -> tuple[str, str]:
     """Return the shape and the word. The last report of a lost rank still says that it trains."""
     if has_failed(rank):
-        return "failed", f"Exit code {rank.exit_code}" if rank.signal is None else f"Signal {rank.signal}"
+        return (
+            "failed",
+            f"Exit code {rank.exit_code}" if rank.signal is None else f"Signal {rank.signal}",
+        )
     if rank.exit_code == 0 and not rank.signaled_by_us:
         return "succeeded", "Done"
     if attempt_ended or rank.state is RankState.EXITED:

@@ -1,4 +1,7 @@
-"""Turns a job spec into the YAML of a form, and back. PURE: a spec never makes the server read its own files or environment."""
+"""Turns a job spec into the YAML of a form, and back.
+
+PURE: a spec never makes the server read its own files or environment.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,20 @@ working_dir: .
 resources: {nodes: 1, gpus_per_node: 0}
 checkpoint: {every_steps: 100}
 """
-NO_CODE = "a web page cannot read your folder; choose a zip of it or another job’s code, or remove this line to run without code"
+NO_CODE = (
+    "a web page cannot read your folder; "
+    "choose a zip of it or another job’s code, or remove this line to run without code"
+)
 STAND_IN = "?"  # lets a secret that a retry keeps pass validation
 
 
 def format_spec(spec: JobSpec) -> str:
-    """Return the fields that differ from their defaults, with null for secrets and for variables that look like secrets."""
-    fields = split_secret_values(spec)[0].model_dump(mode="json", exclude_defaults=True, exclude={"left_out"})
+    """Return the fields that differ from their defaults, with null for secrets and for variables
+    that look like secrets.
+    """
+    fields = split_secret_values(spec)[0].model_dump(
+        mode="json", exclude_defaults=True, exclude={"left_out"}
+    )
     given = spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
     if given:
         fields["resources"] = fields.get("resources", {}) | given
@@ -41,9 +51,12 @@ def format_spec(spec: JobSpec) -> str:
 
 
 def parse_spec(text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
-    """Validate a spec as the REST API does. ``bundle``, unless empty, replaces its code. Raises BadInput, InvalidSpec, ApiProblem.
+    """Validate a spec as the REST API does.
 
-    In a retry of ``parent``, a null variable gets its old value. A null secret stays null, which keeps its old value too."""
+    ``bundle``, unless empty, replaces its code. Raises BadInput, InvalidSpec, ApiProblem. In a
+    retry of ``parent``, a null variable gets its old value. A null secret stays null, which keeps
+    its old value too.
+    """
     fields = job_file.parse_job_file(text, "job spec") | ({"bundle": bundle} if bundle else {})
     if fields.pop("working_dir", None) is not None and fields.get("bundle") is None:
         raise InvalidSpecError(FieldError("working_dir", NO_CODE))
@@ -78,5 +91,9 @@ def _flatten_spec(spec: JobSpec) -> dict[str, Any]:
     flat: dict[str, Any] = {}
     for name, value in dump_spec(spec).items():
         if name != "left_out":  # not in the form
-            flat |= {f"{name}.{inner}": item for inner, item in value.items()} if isinstance(value, dict) else {name: value}
+            flat |= (
+                {f"{name}.{inner}": item for inner, item in value.items()}
+                if isinstance(value, dict)
+                else {name: value}
+            )
     return flat | {f"resources.{name}": None for name in spec.resources.left_open}

@@ -1,4 +1,8 @@
-"""Chooses what the timeline of a job shows: the range, the metric, and everything that happened within that range. PURE."""
+"""Chooses what the timeline of a job shows: the range, the metric, and everything that happened
+within that range.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,12 @@ from orchestrator.core.model.entities import Attempt, Job, TrackedCheckpoint
 from orchestrator.core.model.states import JobState
 from workers.contract.messages import Incident
 
-RECENT = {"24h": ("24 h", 86400), "6h": ("6 h", 21600), "1h": ("1 h", 3600), "10min": ("10 min", 600)}
+RECENT = {
+    "24h": ("24 h", 86400),
+    "6h": ("6 h", 21600),
+    "1h": ("1 h", 3600),
+    "10min": ("10 min", 600),
+}
 # Of HTML: the menu of metrics, and the markup around each name.
 MENU_BYTES = 40_000
 OPTION_BYTES = 26
@@ -34,7 +43,10 @@ class TimelineCurve:
 
     @property
     def menu(self) -> list[str]:
-        """Return the names that fit on a page. The longest are left out, but never the chosen one."""
+        """Return the names that fit on a page.
+
+        The longest are left out, but never the chosen one.
+        """
         names = sorted(self.names, key=lambda name: (name != self.name, len(name)))
         sizes = accumulate(2 * len(escape(name).encode()) + OPTION_BYTES for name in names)
         return sorted(name for name, size in zip(names, sizes, strict=True) if size <= MENU_BYTES)
@@ -42,16 +54,38 @@ class TimelineCurve:
 
 def choose_main_metric(names: Collection[str]) -> str | None:
     """Return the name that looks most like the training loss."""
-    return min(names, key=lambda name: (name != "loss", "loss" not in name.lower(), "train" not in name.lower(), name), default=None)
+    return min(
+        names,
+        key=lambda name: (
+            name != "loss",
+            "loss" not in name.lower(),
+            "train" not in name.lower(),
+            name,
+        ),
+        default=None,
+    )
 
 
-def list_time_ranges(job: Job, attempts: Sequence[Attempt], incidents: Sequence[Incident], now: float) -> dict[str, tuple[str, AxisScale]]:
+def list_time_ranges(
+    job: Job, attempts: Sequence[Attempt], incidents: Sequence[Incident], now: float
+) -> dict[str, tuple[str, AxisScale]]:
     """Return the label and the time axis of each range that differs from the whole run."""
     start = attempts[0].created_at
-    end = max(start + 0.001, job.ended_at or (job.suspended_at if job.state is JobState.SUSPENDED else None) or now)
+    end = max(
+        start + 0.001,
+        job.ended_at or (job.suspended_at if job.state is JobState.SUSPENDED else None) or now,
+    )
     found = {"all": ("Whole run", AxisScale(start, end))}
-    found |= {key: (label, AxisScale(end - seconds, end)) for key, (label, seconds) in RECENT.items() if seconds < end - start}
-    if incidents and (at := incidents[-1].at) < end and (incidents[-1].recovered_at or not job.state.final):
+    found |= {
+        key: (label, AxisScale(end - seconds, end))
+        for key, (label, seconds) in RECENT.items()
+        if seconds < end - start
+    }
+    if (
+        incidents
+        and (at := incidents[-1].at) < end
+        and (incidents[-1].recovered_at or not job.state.final)
+    ):
         found["incident"] = ("Since the last incident", AxisScale(at - MARGIN * (end - at), end))
     return found
 
@@ -64,8 +98,14 @@ def build_timeline(
     curve: TimelineCurve,
     now: float,
 ) -> JobTimeline:
-    spans = {attempt.number: (attempt.created_at, attempt.ended_at or axis.high) for attempt in attempts}
-    gaps = zip([end for _, end in spans.values()], [*(attempt.created_at for attempt in attempts[1:]), axis.high], strict=True)
+    spans = {
+        attempt.number: (attempt.created_at, attempt.ended_at or axis.high) for attempt in attempts
+    }
+    gaps = zip(
+        [end for _, end in spans.values()],
+        [*(attempt.created_at for attempt in attempts[1:]), axis.high],
+        strict=True,
+    )
     starts = [(each.created_at, each.started_at or each.ended_at or axis.high) for each in attempts]
     recoveries = [(each.at, each.recovered_at or axis.high) for each in incidents]
     saves = [each for each in checkpoints if each.committed_at >= axis.low]
@@ -89,5 +129,13 @@ def _is_visible(axis: AxisScale, start: float, end: float) -> bool:
 def _build_marker(incident: Incident, now: float) -> IncidentMarker:
     view = IncidentView(incident)
     seconds = incident.recovery_seconds
-    text = f"{formats.when(incident.at, now)}: {view.title}." + ("" if seconds is None else f" Back after {formats.duration(seconds)}.")
-    return IncidentMarker(incident.at, view.shape, view.href, text, float("inf") if incident.recovered_at is None else seconds or 0.0)
+    text = f"{formats.when(incident.at, now)}: {view.title}." + (
+        "" if seconds is None else f" Back after {formats.duration(seconds)}."
+    )
+    return IncidentMarker(
+        incident.at,
+        view.shape,
+        view.href,
+        text,
+        float("inf") if incident.recovered_at is None else seconds or 0.0,
+    )

@@ -1,4 +1,7 @@
-"""What the usage page shows: one unit for all amounts, the periods on offer, and the chart of days. PURE."""
+"""What the usage page shows: one unit for all amounts, the periods on offer, and the chart of days.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -57,11 +60,17 @@ class UsageUnit:
         return self.name not in (GPU_HOURS, CPU_HOURS)
 
     def _amounts(self, totals: LedgerTotals) -> BucketAmounts:
-        return {GPU_HOURS: totals.gpu_hours, CPU_HOURS: totals.cpu_hours}.get(self.name, totals.costs)
+        return {GPU_HOURS: totals.gpu_hours, CPU_HOURS: totals.cpu_hours}.get(
+            self.name, totals.costs
+        )
 
     def amount(self, totals: LedgerTotals, buckets: Iterable[Bucket] = Bucket) -> float | None:
         """Return None if all prices are missing."""
-        return totals.cost(buckets) if self.is_money else sum(self._amounts(totals).get(bucket, 0.0) for bucket in buckets)
+        return (
+            totals.cost(buckets)
+            if self.is_money
+            else sum(self._amounts(totals).get(bucket, 0.0) for bucket in buckets)
+        )
 
     def lost(self, totals: LedgerTotals) -> float | None:
         return self.amount(totals, FAILURES)
@@ -71,11 +80,23 @@ class UsageUnit:
         return self.amount(totals, map(Bucket, OVERHEAD))
 
     def idle(self, idle: IdleGpuTime | None) -> float | None:
-        return None if idle is None or self.name == CPU_HOURS else idle.cost if self.is_money else idle.gpu_hours
+        return (
+            None
+            if idle is None or self.name == CPU_HOURS
+            else idle.cost
+            if self.is_money
+            else idle.gpu_hours
+        )
 
     def number(self, amount: float | None) -> str:
         """Format for a table whose heading names the unit."""
-        return "no price" if amount is None else formats.money(amount, self.name) if self.is_money else format_amount(amount)
+        return (
+            "no price"
+            if amount is None
+            else formats.money(amount, self.name)
+            if self.is_money
+            else format_amount(amount)
+        )
 
     def text(self, amount: float | None) -> str:
         return self.number(amount) if self.is_money else f"{self.number(amount)} {self.name}"
@@ -83,7 +104,13 @@ class UsageUnit:
     def parts(self, totals: LedgerTotals) -> list[UsageShare]:
         """Return what the amount was spent on. The shares add up to 1."""
         return [
-            UsageShare(color, name[0].upper() + name[1:], MEANINGS[color], self.amount(totals, buckets) or 0.0, totals.basis.share(buckets))
+            UsageShare(
+                color,
+                name[0].upper() + name[1:],
+                MEANINGS[color],
+                self.amount(totals, buckets) or 0.0,
+                totals.basis.share(buckets),
+            )
             for color, (name, buckets) in USES.items()
             if totals.basis.share(buckets) or self.amount(totals, buckets)
         ]
@@ -93,22 +120,42 @@ def split_gpu_hours(idle: IdleGpuTime) -> list[UsageShare]:
     """Split the cluster's GPU hours."""
     parts = (
         ("compute", "Held by jobs", "", idle.capacity_gpu_hours - idle.gpu_hours),
-        ("between", "Idle and free", "no job asked for them, or none fit", idle.gpu_hours - idle.cordoned_gpu_hours),
-        ("lost", "Idle and out of service", "their node was sick, or taken out by a person", idle.cordoned_gpu_hours),
+        (
+            "between",
+            "Idle and free",
+            "no job asked for them, or none fit",
+            idle.gpu_hours - idle.cordoned_gpu_hours,
+        ),
+        (
+            "lost",
+            "Idle and out of service",
+            "their node was sick, or taken out by a person",
+            idle.cordoned_gpu_hours,
+        ),
     )
     return [UsageShare(*part, part[-1] / idle.capacity_gpu_hours) for part in parts if part[-1] > 0]
 
 
-def choose_unit(totals: LedgerTotals, idle: IdleGpuReport | None, currency: str | None) -> UsageUnit:
+def choose_unit(
+    totals: LedgerTotals, idle: IdleGpuReport | None, currency: str | None
+) -> UsageUnit:
     """Prefer money, then GPU hours."""
     if currency and (totals.costs or (idle and idle.total.cost is not None and not totals.held_s)):
         return UsageUnit(currency)
-    return UsageUnit(GPU_HOURS if any(totals.gpu_hours.values()) or not totals.held_s else CPU_HOURS)
+    return UsageUnit(
+        GPU_HOURS if any(totals.gpu_hours.values()) or not totals.held_s else CPU_HOURS
+    )
 
 
 def waste_name(totals: LedgerTotals) -> str:
     waste = totals.largest_waste
-    return "" if waste is None else "No steps reported" if waste.kind == Bucket.UNMEASURED else WASTES[waste.kind][1]
+    return (
+        ""
+        if waste is None
+        else "No steps reported"
+        if waste.kind == Bucket.UNMEASURED
+        else WASTES[waste.kind][1]
+    )
 
 
 def list_periods(today: date) -> dict[str, tuple[date, date]]:
@@ -127,19 +174,40 @@ def format_day(day: date) -> str:
     return f"{day:%b} {day.day}"
 
 
-def fill_missing_days(groups: Sequence[UsageSubtotal], first: date, last: date) -> list[UsageSubtotal]:
+def fill_missing_days(
+    groups: Sequence[UsageSubtotal], first: date, last: date
+) -> list[UsageSubtotal]:
     """Add the days from ``first`` to ``last`` on which no job ran."""
     days = (str(first + timedelta(number)) for number in range((last - first).days + 1))
-    found = {day: UsageSubtotal(day, None, LedgerTotals()) for day in days} | {group.key or "": group for group in groups}
+    found = {day: UsageSubtotal(day, None, LedgerTotals()) for day in days} | {
+        group.key or "": group for group in groups
+    }
     return [found[day] for day in sorted(found)]
 
 
-def build_usage_chart(days: Sequence[UsageSubtotal], idle: IdleGpuReport | None, unit: UsageUnit) -> LineChart:
+def build_usage_chart(
+    days: Sequence[UsageSubtotal], idle: IdleGpuReport | None, unit: UsageUnit
+) -> LineChart:
     """``days``: oldest first. A day without a price or without a record of idle GPUs is a gap."""
     xs = [date.fromisoformat(day.key or "").toordinal() for day in days]
-    lines = {"All jobs": [unit.amount(day.totals) for day in days], "Of that, lost to failures": [unit.lost(day.totals) for day in days]}
+    lines = {
+        "All jobs": [unit.amount(day.totals) for day in days],
+        "Of that, lost to failures": [unit.lost(day.totals) for day in days],
+    }
     if idle and idle.total.capacity_gpu_hours and unit.idle(idle.total) is not None:
         lines["Idle GPUs"] = [unit.idle(idle.days.get(day.key or "")) for day in days]
-    x = ChartAxis("Day (UTC)", lambda x: format_day(date.fromordinal(int(x))), xs[:: math.ceil(len(xs) / DAY_TICKS) or 1])
-    series = [ChartSeries(name, [ChartPoint(x, y) for x, y in zip(xs, values, strict=True)]) for name, values in lines.items()]
-    return LineChart("Cost per day" if unit.is_money else "Usage per day", x, ChartAxis(unit.name, unit.number, from_zero=True), series)
+    x = ChartAxis(
+        "Day (UTC)",
+        lambda x: format_day(date.fromordinal(int(x))),
+        xs[:: math.ceil(len(xs) / DAY_TICKS) or 1],
+    )
+    series = [
+        ChartSeries(name, [ChartPoint(x, y) for x, y in zip(xs, values, strict=True)])
+        for name, values in lines.items()
+    ]
+    return LineChart(
+        "Cost per day" if unit.is_money else "Usage per day",
+        x,
+        ChartAxis(unit.name, unit.number, from_zero=True),
+        series,
+    )

@@ -14,7 +14,9 @@ from api.rest.serializers.accounts import serialize_audit_entry
 from keepstep import schemas
 
 router = APIRouter(tags=["users"], route_class=threads.PooledRoute)
-AuditFilterParam = Annotated[str, Query(max_length=300, description="Only entries with this value, up to 300 characters.")]
+AuditFilterParam = Annotated[
+    str, Query(max_length=300, description="Only entries with this value, up to 300 characters.")
+]
 
 
 def drop_empty_filters(**wanted: str) -> dict[str, str]:
@@ -28,14 +30,23 @@ def audit(
     action: AuditFilterParam = "",
     target: AuditFilterParam = "",
     project: AuditFilterParam = "",
-    since: Annotated[str | None, Query(alias="from", description=f"Only entries from this time on. {HOUR}")] = None,
+    since: Annotated[
+        str | None, Query(alias="from", description=f"Only entries from this time on. {HOUR}")
+    ] = None,
     limit: LimitParam = 50,
     cursor: CursorParam = None,
 ) -> Page[schemas.AuditEntry]:
-    """Newest first: every change, every refused one, and failed logins. Entries stay when their job or user is deleted.
+    """Newest first: every change, every refused one, and failed logins.
 
-    To record why you make a change, send the percent-encoded header `KeepStep-Reason` with it."""
+    Entries stay when their job or user is deleted. To record why you make a change, send the
+    percent-encoded header `KeepStep-Reason` with it.
+    """
     found, following = here.audit(
-        drop_empty_filters(user=user, action=action, target=target, project=project), parse_time_param("from", since), limit, cursor
+        drop_empty_filters(user=user, action=action, target=target, project=project),
+        parse_time_param("from", since),
+        limit,
+        cursor,
     )
-    return Page[schemas.AuditEntry](items=[serialize_audit_entry(entry) for entry in found], next_cursor=following)
+    return Page[schemas.AuditEntry](
+        items=[serialize_audit_entry(entry) for entry in found], next_cursor=following
+    )

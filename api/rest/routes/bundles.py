@@ -20,7 +20,10 @@ from keepstep.common.validation.limits import MAX_PACKED
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/bundles", tags=["bundles"], route_class=threads.PooledRoute)
-Sha256Param = Annotated[str, Path(pattern=r"^[0-9a-f]{64}$", description="sha256 of the zip file, 64 lowercase hex digits.")]
+Sha256Param = Annotated[
+    str,
+    Path(pattern=r"^[0-9a-f]{64}$", description="sha256 of the zip file, 64 lowercase hex digits."),
+]
 
 
 class BundleOut(BaseModel):
@@ -33,16 +36,26 @@ class BundleOut(BaseModel):
     "/{sha256}",
     summary="Upload a code bundle",
     responses=error_responses(408, 409, 413, 422),
-    description=f"Upload your training code as a zip file, then submit a job with its sha256 as `bundle`. The zip may contain only regular "
-    f"files with relative paths. Limits: {LIMITS}. Idempotent. Returns 408 if fewer than {STALLED_BYTES} bytes arrive within "
-    f"{STALLED_S:g} s.",
-    openapi_extra={"requestBody": {"required": True, "content": {"application/zip": {"schema": {"type": "string", "format": "binary"}}}}},
+    description=(
+        "Upload your training code as a zip file, then submit a job with its sha256 as `bundle`. "
+        f"The zip may contain only regular files with relative paths. Limits: {LIMITS}. "
+        f"Idempotent. Returns 408 if fewer than {STALLED_BYTES} bytes arrive within {STALLED_S:g} "
+        "s."
+    ),
+    openapi_extra={
+        "requestBody": {
+            "required": True,
+            "content": {"application/zip": {"schema": {"type": "string", "format": "binary"}}},
+        }
+    },
 )
 async def put(here: ServerContext, request: Request, sha256: Sha256Param) -> BundleOut:
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
         await _receive(request, file)
         await asyncio.to_thread(file.flush)
-        await threads.UPLOADS.within(STORE_S, partial(_store, here, sha256, pathlib.Path(file.name)))
+        await threads.UPLOADS.within(
+            STORE_S, partial(_store, here, sha256, pathlib.Path(file.name))
+        )
     await threads.BUNDLES.ask(here.ownership.sent, sha256)
     return BundleOut(bundle=sha256)
 
@@ -53,16 +66,28 @@ def _store(here: UseCases, sha256: str, file: pathlib.Path) -> None:
 
 
 async def _receive(request: Request, file: IO[bytes]) -> None:
-    """Write the body to a file without blocking a thread. Stops once the bundle is too large; ``put`` then refuses it."""
+    """Write the body to a file without blocking a thread.
+
+    Stops once the bundle is too large; ``put`` then refuses it.
+    """
     async for chunk in stream_body(request):
         await asyncio.to_thread(file.write, chunk)
         if file.tell() > MAX_PACKED:
             return
 
 
-@router.head("/{sha256}", summary="Check whether a bundle exists", responses=error_responses(404, 422))
+@router.head(
+    "/{sha256}", summary="Check whether a bundle exists", responses=error_responses(404, 422)
+)
 async def head(here: ServerContext, sha256: Sha256Param) -> Response:
-    """Returns 200 if the bundle exists and you may use it, else 404. KeepStep then keeps it long enough for you to submit a job."""
-    if not await threads.BUNDLES.ask(lambda: here.ownership.may_use(sha256) and here.bundles.renew(sha256)):
-        raise HttpError(404, "bundle_not_found", f"bundle {sha256} does not exist; upload it with PUT")
+    """Returns 200 if the bundle exists and you may use it, else 404.
+
+    KeepStep then keeps it long enough for you to submit a job.
+    """
+    if not await threads.BUNDLES.ask(
+        lambda: here.ownership.may_use(sha256) and here.bundles.renew(sha256)
+    ):
+        raise HttpError(
+            404, "bundle_not_found", f"bundle {sha256} does not exist; upload it with PUT"
+        )
     return Response()

@@ -19,11 +19,19 @@ from keepstep import schemas
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(
-    prefix="/jobs/{ref}/checkpoints", tags=["checkpoints"], responses=error_responses(404, 409, 422), route_class=threads.PooledRoute
+    prefix="/jobs/{ref}/checkpoints",
+    tags=["checkpoints"],
+    responses=error_responses(404, 409, 422),
+    route_class=threads.PooledRoute,
 )
 StepParam = Annotated[
     Annotated[int, Field(ge=0, lt=2**63)] | Literal["latest"],
-    Path(description="A step, 0 to 2^63 - 1, or `latest`: the newest checkpoint that is not known to be damaged or ruined by NaN."),
+    Path(
+        description=(
+            "A step, 0 to 2^63 - 1, or `latest`: the newest checkpoint that is not known to be "
+            "damaged or ruined by NaN."
+        )
+    ),
 ]
 
 
@@ -34,10 +42,17 @@ def _resolve(here: UseCases, ref: str, step: StepParam) -> tuple[str, int]:
 
 
 @router.get("", summary="List a job's checkpoints")
-def checkpoints(here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Checkpoint]:
-    """Newest first, each with the result of its last verification. A sweep has those of its best member."""
+def checkpoints(
+    here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Checkpoint]:
+    """Newest first, each with the result of its last verification.
+
+    A sweep has those of its best member.
+    """
     items, following = here.queries.checkpoints(here.service.job(ref).results_id, limit, cursor)
-    return Page[schemas.Checkpoint](items=[serialize_checkpoint(record) for record in items], next_cursor=following)
+    return Page[schemas.Checkpoint](
+        items=[serialize_checkpoint(record) for record in items], next_cursor=following
+    )
 
 
 @router.get("/{step}", summary="Get a checkpoint")
@@ -46,23 +61,51 @@ def checkpoint(here: ServerContext, ref: JobRefParam, step: StepParam) -> schema
     return serialize_checkpoint(here.checkpoints.checkpoint(*_resolve(here, ref, step)))
 
 
-@router.post("/{step}/verify", summary="Verify a checkpoint", dependencies=[no_fields], responses=error_responses(413))
+@router.post(
+    "/{step}/verify",
+    summary="Verify a checkpoint",
+    dependencies=[no_fields],
+    responses=error_responses(413),
+)
 def verify(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
-    """Reads every byte of the checkpoint, which may take minutes. `problem` describes any damage. Jobs never start from a damaged
-    checkpoint."""
+    """Reads every byte of the checkpoint, which may take minutes.
+
+    `problem` describes any damage. Jobs never start from a damaged
+    checkpoint.
+    """
     return serialize_checkpoint(here.checkpoints.verify_checkpoint(*_resolve(here, ref, step)))
 
 
-@router.post("/{step}/pin", summary="Pin a checkpoint", dependencies=[no_fields], responses=error_responses(409, 413))
+@router.post(
+    "/{step}/pin",
+    summary="Pin a checkpoint",
+    dependencies=[no_fields],
+    responses=error_responses(409, 413),
+)
 def pin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
-    """KeepStep will not remove this checkpoint until you unpin it. Its job cannot be deleted either. Idempotent."""
-    return serialize_checkpoint(here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=True))
+    """KeepStep will not remove this checkpoint until you unpin it.
+
+    Its job cannot be deleted either. Idempotent.
+    """
+    return serialize_checkpoint(
+        here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=True)
+    )
 
 
-@router.post("/{step}/unpin", summary="Unpin a checkpoint", dependencies=[no_fields], responses=error_responses(409, 413))
+@router.post(
+    "/{step}/unpin",
+    summary="Unpin a checkpoint",
+    dependencies=[no_fields],
+    responses=error_responses(409, 413),
+)
 def unpin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
-    """KeepStep may remove this checkpoint again. Returns 409 while another job needs it. Idempotent."""
-    return serialize_checkpoint(here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=False))
+    """KeepStep may remove this checkpoint again.
+
+    Returns 409 while another job needs it. Idempotent.
+    """
+    return serialize_checkpoint(
+        here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=False)
+    )
 
 
 @router.get(
@@ -70,14 +113,29 @@ def unpin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Che
     summary="Download a checkpoint",
     response_class=GuardedStreamResponse,
     responses={
-        200: {"description": "A tar file with the manifest and the safetensors files", "content": {"application/x-tar": {}}},
+        200: {
+            "description": "A tar file with the manifest and the safetensors files",
+            "content": {"application/x-tar": {}},
+        },
         **error_responses(409),
     },
 )
-async def download(here: ServerContext, request: Request, ref: JobRefParam, step: StepParam) -> GuardedStreamResponse:
-    """Verifies the data while sending it. If the checkpoint is damaged, the download ends early, before `Content-Length` bytes."""
-    record, archive = await threads.DOWNLOADS.ask(lambda: here.checkpoints.checkpoint_archive(*_resolve(here, ref, step)))
+async def download(
+    here: ServerContext, request: Request, ref: JobRefParam, step: StepParam
+) -> GuardedStreamResponse:
+    """Verifies the data while sending it.
+
+    If the checkpoint is damaged, the download ends early, before `Content-Length` bytes.
+    """
+    record, archive = await threads.DOWNLOADS.ask(
+        lambda: here.checkpoints.checkpoint_archive(*_resolve(here, ref, step))
+    )
     reserve_memory(request, archive.memory)
     name = f"{record.job_id}-step-{record.step}.tar"
-    headers = {"Content-Length": str(archive.size), "Content-Disposition": f'attachment; filename="{name}"'}
-    return GuardedStreamResponse(threads.DOWNLOADS.each(archive.chunks), media_type="application/x-tar", headers=headers)
+    headers = {
+        "Content-Length": str(archive.size),
+        "Content-Disposition": f'attachment; filename="{name}"',
+    }
+    return GuardedStreamResponse(
+        threads.DOWNLOADS.each(archive.chunks), media_type="application/x-tar", headers=headers
+    )

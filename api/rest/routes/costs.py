@@ -11,7 +11,12 @@ from api.http import threads
 from api.http.errors import error_responses, validation_error
 from api.http.pagination import paginate
 from api.rest.dependencies import CursorParam, JobRefParam, LimitParam, ServerContext
-from api.rest.serializers.costs import serialize_idle_report, serialize_ledger, serialize_totals, serialize_usage_group
+from api.rest.serializers.costs import (
+    serialize_idle_report,
+    serialize_ledger,
+    serialize_totals,
+    serialize_usage_group,
+)
 from keepstep import schemas
 from orchestrator.core.ledger.prices import parse_full_hour
 
@@ -19,19 +24,32 @@ router = APIRouter(tags=["costs"], route_class=threads.PooledRoute)
 HOUR = "A date or a full hour in UTC, such as `2026-03-01` or `2026-03-01T14:00Z`."
 
 
-@router.get("/jobs/{ref}/ledger", summary="Get where a job's time and money went", responses=error_responses(404, 409, 422))
+@router.get(
+    "/jobs/{ref}/ledger",
+    summary="Get where a job's time and money went",
+    responses=error_responses(404, 409, 422),
+)
 def ledger(here: ServerContext, ref: JobRefParam) -> schemas.Ledger:
-    """Every second in which the job held nodes is in exactly one bucket. While the job runs, its newest seconds may still change their
-    bucket."""
+    """Every second in which the job held nodes is in exactly one bucket.
+
+    While the job runs, its newest seconds may still change their
+    bucket.
+    """
     return serialize_ledger(here.costs.ledger(here.service.job(ref)), here.costs.currency)
 
 
 @router.get("/usage", summary="Sum up the ledgers of all jobs", responses=error_responses(422))
 def usage(
     here: ServerContext,
-    since: Annotated[str | None, Query(alias="from", description=f"Start of the time to sum up. {HOUR}")] = None,
-    until: Annotated[str | None, Query(alias="to", description=f"Its end, which is not included. {HOUR}")] = None,
-    group_by: Annotated[str, Query(description="`job`, `day`, `project`, `user` or `label:NAME`.")] = "job",
+    since: Annotated[
+        str | None, Query(alias="from", description=f"Start of the time to sum up. {HOUR}")
+    ] = None,
+    until: Annotated[
+        str | None, Query(alias="to", description=f"Its end, which is not included. {HOUR}")
+    ] = None,
+    group_by: Annotated[
+        str, Query(description="`job`, `day`, `project`, `user` or `label:NAME`.")
+    ] = "job",
     limit: LimitParam = 50,
     cursor: CursorParam = None,
 ) -> schemas.UsageReport:
@@ -40,7 +58,12 @@ def usage(
     end = parse_time_param("to", until)
     if start is not None and end is not None and end <= start:
         raise validation_error(
-            [schemas.FieldProblem(field="to", message="must be later than `from`; for a single day, name the day after it")]
+            [
+                schemas.FieldProblem(
+                    field="to",
+                    message="must be later than `from`; for a single day, name the day after it",
+                )
+            ]
         )
     check_grouping(group_by)
     groups, totals = here.costs.usage(group_by, start, end)
@@ -48,13 +71,23 @@ def usage(
     items = [serialize_usage_group(group, here.costs.currency) for group in page]
     idle = here.costs.idle(start, end)
     total = serialize_totals(totals, here.costs.currency)
-    return schemas.UsageReport(items=items, next_cursor=following, total=total, idle=serialize_idle_report(idle) if idle else None)
+    return schemas.UsageReport(
+        items=items,
+        next_cursor=following,
+        total=total,
+        idle=serialize_idle_report(idle) if idle else None,
+    )
 
 
 def check_grouping(group_by: str) -> None:
     if not re.fullmatch(r"job|day|project|user|label:[A-Za-z0-9._/-]{1,63}", group_by):
         raise validation_error(
-            [schemas.FieldProblem(field="group_by", message="must be job, day, project, user or label:NAME, such as label:team")]
+            [
+                schemas.FieldProblem(
+                    field="group_by",
+                    message="must be job, day, project, user or label:NAME, such as label:team",
+                )
+            ]
         )
 
 

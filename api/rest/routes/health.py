@@ -31,11 +31,16 @@ class Ready(BaseModel):
 
     ready: bool
     detail: str
-    reconciler_pass_age_s: float | None = Field(description="Seconds since the control loop last finished a pass. null before the first.")
+    reconciler_pass_age_s: float | None = Field(
+        description="Seconds since the control loop last finished a pass. null before the first."
+    )
     cluster_problem: str | None = Field(
-        description="Why the server is not connected to its Ray cluster, since when, and how often it has tried to reconnect. null if it "
-        "is connected. The server still accepts requests and new jobs, so this alone does not cause a 503. "
-        "The details need the server's own token."
+        description=(
+            "Why the server is not connected to its Ray cluster, since when, "
+            "and how often it has tried to reconnect. null if it is connected. "
+            "The server still accepts requests and new jobs, so this alone does not cause a 503. "
+            "The details need the server's own token."
+        )
     )
 
 
@@ -52,7 +57,10 @@ async def healthz() -> Health:
 
 
 async def _has_own_token(request: Request) -> bool:
-    """Users' tokens do not count, because a health check must not wait for their lookup. A wrong one is delayed like any guess."""
+    """Users' tokens do not count, because a health check must not wait for their lookup.
+
+    A wrong one is delayed like any guess.
+    """
     known = credentials.get_verifier(request)
     given = request.headers.get("authorization", "").partition(" ")[2]
     if not given or SECRET.fullmatch(given):
@@ -63,10 +71,17 @@ async def _has_own_token(request: Request) -> bool:
     return False
 
 
-@router.get("/readyz", summary="Check whether jobs are managed", responses={503: {"model": Ready, "description": "Not ready"}})
-def readyz(status: ServerStatus, has_own_token: Annotated[bool, Depends(_has_own_token)]) -> JSONResponse:
-    """Returns 200 if the database accepts writes and the control loop finished a pass within the last 30 s, on whichever server leads.
-    Otherwise returns 503. Needs no token."""
+@router.get(
+    "/readyz",
+    summary="Check whether jobs are managed",
+    responses={503: {"model": Ready, "description": "Not ready"}},
+)
+def readyz(
+    status: ServerStatus, has_own_token: Annotated[bool, Depends(_has_own_token)]
+) -> JSONResponse:
+    """Returns 200 if the database accepts writes and the control loop finished a pass within the
+    last 30 s, on whichever server leads. Otherwise returns 503. Needs no token.
+    """
     age = None
     detail = "the database responds and the reconciler works"
     problem = status.cluster_problem()
@@ -79,14 +94,24 @@ def readyz(status: ServerStatus, has_own_token: Annotated[bool, Depends(_has_own
         detail = "the database does not respond"
     else:
         if not writable:
-            detail = "the database cannot be written; check whether it is read-only, locked, or out of disk space"
+            detail = (
+                "the database cannot be written; "
+                "check whether it is read-only, locked, or out of disk space"
+            )
         elif age is None:
             detail = "the reconciler has not finished its first pass"
         elif age > MAX_PASS_AGE_S:
-            detail = f"the reconciler has not finished a pass for {age:.0f} s; the limit is {MAX_PASS_AGE_S:.0f} s"
+            detail = (
+                f"the reconciler has not finished a pass for {age:.0f} s; "
+                f"the limit is {MAX_PASS_AGE_S:.0f} s"
+            )
         else:
             detail = detail if problem is None else f"{detail}; {problem}"
-            return JSONResponse(Ready(ready=True, detail=detail, reconciler_pass_age_s=age, cluster_problem=problem).model_dump())
+            return JSONResponse(
+                Ready(
+                    ready=True, detail=detail, reconciler_pass_age_s=age, cluster_problem=problem
+                ).model_dump()
+            )
     body = Ready(ready=False, detail=detail, reconciler_pass_age_s=age, cluster_problem=problem)
     return JSONResponse(body.model_dump(), 503, headers={"Retry-After": str(RETRY_AFTER_S)})
 

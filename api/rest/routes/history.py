@@ -11,41 +11,74 @@ from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.http.streaming import EVENTS, GuardedStreamResponse
 from api.rest import event_stream
-from api.rest.dependencies import CursorParam, IncidentNumberParam, JobRefParam, LimitParam, ServerContext
-from api.rest.serializers.jobs import serialize_attempt, serialize_event, serialize_incident, serialize_rank
+from api.rest.dependencies import (
+    CursorParam,
+    IncidentNumberParam,
+    JobRefParam,
+    LimitParam,
+    ServerContext,
+)
+from api.rest.serializers.jobs import (
+    serialize_attempt,
+    serialize_event,
+    serialize_incident,
+    serialize_rank,
+)
 from keepstep import schemas
 
 MAX_ID = 2**63 - 1
-router = APIRouter(prefix="/jobs/{ref}", tags=["history"], responses=error_responses(404, 409, 422), route_class=threads.PooledRoute)
+router = APIRouter(
+    prefix="/jobs/{ref}",
+    tags=["history"],
+    responses=error_responses(404, 409, 422),
+    route_class=threads.PooledRoute,
+)
 
 
 @router.get("/attempts", summary="List a job's attempts")
-def attempts(here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Attempt]:
+def attempts(
+    here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Attempt]:
     """Each attempt is one placement of the job on nodes. Oldest first."""
     items, following = paginate(here.queries.attempts(here.service.job(ref).id), limit, cursor)
-    return Page[schemas.Attempt](items=[serialize_attempt(attempt) for attempt in items], next_cursor=following)
+    return Page[schemas.Attempt](
+        items=[serialize_attempt(attempt) for attempt in items], next_cursor=following
+    )
 
 
 @router.get("/ranks", summary="List a job's ranks")
-def ranks(here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Rank]:
+def ranks(
+    here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Rank]:
     """The training processes of the newest attempt, ordered by rank."""
     job = here.service.job(ref)
     newest = here.queries.attempt(job.id, job.attempt)
-    items, following = paginate(sorted(newest.ranks if newest else (), key=lambda report: report.rank), limit, cursor)
+    items, following = paginate(
+        sorted(newest.ranks if newest else (), key=lambda report: report.rank), limit, cursor
+    )
     return Page[schemas.Rank](items=[serialize_rank(rank) for rank in items], next_cursor=following)
 
 
 @router.get("/incidents", summary="List a job's incidents")
-def incidents(here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Incident]:
+def incidents(
+    here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Incident]:
     """Each incident is one failure and its recovery. Oldest first."""
     job_id = here.service.job(ref).id
     items, following = here.queries.incidents(job_id, limit, cursor)
     warnings = here.queries.warnings([job_id])[job_id]
-    return Page[schemas.Incident](items=[serialize_incident(incident, warnings) for incident in items], next_cursor=following)
+    return Page[schemas.Incident](
+        items=[serialize_incident(incident, warnings) for incident in items], next_cursor=following
+    )
 
 
 @router.get("/incidents/{attempt}/{generation}", summary="Get one incident")
-def incident(here: ServerContext, ref: JobRefParam, attempt: IncidentNumberParam, generation: IncidentNumberParam) -> schemas.IncidentCost:
+def incident(
+    here: ServerContext,
+    ref: JobRefParam,
+    attempt: IncidentNumberParam,
+    generation: IncidentNumberParam,
+) -> schemas.IncidentCost:
     """The incident in which this generation of this attempt failed, and what it cost."""
     found = here.service.incident(here.service.job(ref).id, attempt, generation)
     fields = serialize_incident(found, here.queries.warnings([found.job_id])[found.job_id])
@@ -56,22 +89,45 @@ def incident(here: ServerContext, ref: JobRefParam, attempt: IncidentNumberParam
     "/events",
     summary="List or follow a job's events",
     response_model=Page[schemas.Event],
-    responses={200: {"description": "A page. With `Accept: text/event-stream`, the events `event` and `end`", "content": {EVENTS: {}}}},
+    responses={
+        200: {
+            "description": "A page. With `Accept: text/event-stream`, the events `event` and `end`",
+            "content": {EVENTS: {}},
+        }
+    },
 )
 async def events(
     here: ServerContext,
     ref: JobRefParam,
     limit: LimitParam = 50,
     cursor: CursorParam = None,
-    newest_first: Annotated[bool, Query(description="Reverse the order of the pages. Event streams ignore this.")] = False,
+    newest_first: Annotated[
+        bool, Query(description="Reverse the order of the pages. Event streams ignore this.")
+    ] = False,
     accept: Annotated[str, Header(include_in_schema=False)] = "",
     last_event_id: Annotated[
-        int | None, Header(alias="Last-Event-ID", ge=0, le=MAX_ID, description="Continue an event stream after this id, 0 to 2^63 - 1.")
+        int | None,
+        Header(
+            alias="Last-Event-ID",
+            ge=0,
+            le=MAX_ID,
+            description="Continue an event stream after this id, 0 to 2^63 - 1.",
+        ),
     ] = None,
 ) -> Page[schemas.Event] | GuardedStreamResponse:
-    """Oldest first. With `Accept: text/event-stream`, sends new events until the job has ended, and ignores `limit` and `cursor`."""
+    """Oldest first.
+
+    With `Accept: text/event-stream`, sends new events until the job has ended, and ignores `limit`
+    and `cursor`.
+    """
     job = await threads.STREAMS.run(here.service.job, ref)
     if EVENTS in accept:
-        return streaming.sse_response(event_stream.stream_job_events(here, job.id, last_event_id or 0))
-    items, following = await threads.STREAMS.run(here.queries.events, job.id, limit, cursor, newest_first=newest_first)
-    return Page[schemas.Event](items=[serialize_event(event) for event in items], next_cursor=following)
+        return streaming.sse_response(
+            event_stream.stream_job_events(here, job.id, last_event_id or 0)
+        )
+    items, following = await threads.STREAMS.run(
+        here.queries.events, job.id, limit, cursor, newest_first=newest_first
+    )
+    return Page[schemas.Event](
+        items=[serialize_event(event) for event in items], next_cursor=following
+    )

@@ -7,7 +7,16 @@ import json
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Header, Query, Request, Response
-from pydantic import BaseModel, ConfigDict, Field, JsonValue, StringConstraints, TypeAdapter, ValidationError, model_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    JsonValue,
+    StringConstraints,
+    TypeAdapter,
+    ValidationError,
+    model_validator,
+)
 
 from api.http import threads
 from api.http.body import json_body, no_fields
@@ -38,14 +47,20 @@ class CancelRequest(BaseModel):
 
     model_config = ConfigDict(extra="forbid", strict=True)
     grace_s: float | None = Field(
-        None, ge=0, le=3600, allow_inf_nan=False, description="Seconds between SIGTERM and SIGKILL, 0 to 3600. Default: as in the job spec."
+        None,
+        ge=0,
+        le=3600,
+        allow_inf_nan=False,
+        description="Seconds between SIGTERM and SIGKILL, 0 to 3600. Default: as in the job spec.",
     )
     force: bool = Field(False, description="Send SIGKILL at once, and write no final checkpoint.")
 
     @model_validator(mode="after")
     def _one_of_both(self) -> CancelRequest:
         if self.force and self.grace_s is not None:
-            raise make_spec_error("use either force or grace_s, not both; force means a grace of 0 s", "force")
+            raise make_spec_error(
+                "use either force or grace_s, not both; force means a grace of 0 s", "force"
+            )
         return self
 
 
@@ -54,16 +69,25 @@ class RetryRequest(BaseModel):
 
     model_config = ConfigDict(extra="forbid", strict=True)
     step: Annotated[int | None, Field(ge=1, lt=2**53), OrLatest] = Field(
-        None, description="Start from the checkpoint of this step, at least 1. Default: `latest`, the newest intact checkpoint."
+        None,
+        description=(
+            "Start from the checkpoint of this step, at least 1. "
+            "Default: `latest`, the newest intact checkpoint."
+        ),
     )
     set: dict[str, JsonValue] = Field(
         default_factory=dict,
-        description="Fields of the job spec to change. Use dotted names (`checkpoint.every_steps`, `env.LR`) or part of a job spec "
-        '(`{"env": {"LR": "1e-4"}}`). Everything else stays the same. null removes an entry from `env`, `secrets` or `labels`. To run '
-        "changed code, set `bundle`. You cannot change `start_from`.",
+        description=(
+            "Fields of the job spec to change. Use dotted names (`checkpoint.every_steps`, "
+            '`env.LR`) or part of a job spec (`{"env": {"LR": "1e-4"}}`). Everything else stays '
+            "the same. null removes an entry from `env`, `secrets` or `labels`. To run changed "
+            "code, set `bundle`. You cannot change `start_from`."
+        ),
         examples=[{"env.LR": "1e-4", "checkpoint.every_steps": 50}],
     )
-    command: list[str] | None = Field(None, description="A new `command` for the job spec. Default: the same command.")
+    command: list[str] | None = Field(
+        None, description="A new `command` for the job spec. Default: the same command."
+    )
 
     @property
     def changes(self) -> dict[str, Any]:
@@ -80,12 +104,21 @@ class ChangeRequest(BaseModel):
     """What to change while the job is active. A field that you leave out stays as it is."""
 
     model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
-    max_cost: float | None = Field(None, gt=0, le=1e12, description="The new cost limit, above 0, up to 10^12; null: no limit.")
-    preemptible: bool | None = Field(None, description="Only true: KeepStep may stop the job for another one, so it may borrow GPUs.")
+    max_cost: float | None = Field(
+        None, gt=0, le=1e12, description="The new cost limit, above 0, up to 10^12; null: no limit."
+    )
+    preemptible: bool | None = Field(
+        None,
+        description="Only true: KeepStep may stop the job for another one, so it may borrow GPUs.",
+    )
     set: dict[str, JsonValue] = Field(
         default_factory=dict,
-        description="New values by dotted name: `priority`, `restart.max_user_errors`, `restart.max_infrastructure`, "
-        "`restart.window_hours`, and `secrets.NAME` for a secret that the job has. Ranks get a secret at their next start.",
+        description=(
+            "New values by dotted name: `priority`, `restart.max_user_errors`, "
+            "`restart.max_infrastructure`, `restart.window_hours`, "
+            "and `secrets.NAME` for a secret that the job has. "
+            "Ranks get a secret at their next start."
+        ),
         examples=[{"priority": 70}],
     )
 
@@ -93,11 +126,15 @@ class ChangeRequest(BaseModel):
     def _has_a_change(self) -> ChangeRequest:
         if self.preemptible is False:
             raise make_spec_error(
-                "can only become true, because the job may hold borrowed GPUs; cancel it, and retry it with false", "preemptible"
+                "can only become true, because the job may hold borrowed GPUs; "
+                "cancel it, and retry it with false",
+                "preemptible",
             )
         if "max_cost" not in self.model_fields_set and not self.preemptible and not self.set:
             raise make_spec_error(
-                "is required unless you set preemptible or other fields; give an amount, or null for no limit", "max_cost"
+                "is required unless you set preemptible or other fields; "
+                "give an amount, or null for no limit",
+                "max_cost",
             )
         return self
 
@@ -107,12 +144,22 @@ class DrillRequest(BaseModel):
 
     model_config = ConfigDict(extra="forbid", strict=True)
     fault: DrillFault = Field(
-        description="kill: send SIGKILL to the rank. stop: send SIGSTOP to the rank. hang: block the rank's main thread forever. oom: let "
-        "the rank run out of memory in a small cgroup, or raise MemoryError if KeepStep cannot create one. exit: let the rank exit. agent: "
-        "kill the agent on the rank's node. corrupt_checkpoint: change one byte of the newest complete checkpoint (ignores `rank`), "
-        "unless it is pinned or another job needs it."
+        description=(
+            "kill: send SIGKILL to the rank. stop: send SIGSTOP to the rank. "
+            "hang: block the rank's main thread forever. "
+            "oom: let the rank run out of memory in a small cgroup, "
+            "or raise MemoryError if KeepStep cannot create one. exit: let the rank exit. "
+            "agent: kill the agent on the rank's node. "
+            "corrupt_checkpoint: change one byte of the newest complete checkpoint (ignores "
+            "`rank`), unless it is pinned or another job needs it."
+        )
     )
-    rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"The affected rank, 0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
+    rank: int = Field(
+        0,
+        ge=0,
+        lt=MAX_WORLD_SIZE,
+        description=f"The affected rank, 0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.",
+    )
 
 
 SubmissionBody = Annotated[JobSubmission, Depends(read_submission, scope="function")]
@@ -123,19 +170,26 @@ async def _with_bundle(here: ServerContext, submitted: SubmissionBody) -> JobSpe
     if submitted.code is not None:
         await ADMISSION.run(here.validator.check_before_storing, spec, submitted.code.files)
         await store_code(here, submitted.code)
-    for bundle in (spec.bundle, *(other.get("bundle") for other in (spec.study.others if spec.study else ()))):
+    for bundle in (
+        spec.bundle,
+        *(other.get("bundle") for other in (spec.study.others if spec.study else ())),
+    ):
         await _keep_bundle(here, bundle)
     return spec
 
 
 async def _keep_bundle(here: UseCases, sha256: object) -> None:
-    """Renew a bundle if it exists, so that retention keeps it until the job is saved. Uses separate threads, because storage may hang."""
+    """Renew a bundle if it exists, so that retention keeps it until the job is saved.
+
+    Uses separate threads, because storage may hang.
+    """
     if isinstance(sha256, str):
         await threads.BUNDLES.ask(here.bundles.renew, sha256)
 
 
 async def _keep_retry_bundle(
-    here: ServerContext, asked: Annotated[RetryRequest, Depends(json_body(RetryRequest, required=False))]
+    here: ServerContext,
+    asked: Annotated[RetryRequest, Depends(json_body(RetryRequest, required=False))],
 ) -> RetryRequest:
     await _keep_bundle(here, asked.set.get("bundle"))
     return asked
@@ -148,8 +202,11 @@ IdempotencyKeyHeader = Annotated[
         min_length=1,
         max_length=200,
         pattern=r"^[\x21-\x7e]+$",
-        description="If you repeat a request with the same key, you get the same job instead of a second one. 1 to 200 printable ASCII "
-        "characters without spaces. Valid until the job is deleted.",
+        description=(
+            "If you repeat a request with the same key, you get the same job instead of a second "
+            "one. 1 to 200 printable ASCII characters without spaces. "
+            "Valid until the job is deleted."
+        ),
     ),
 ]
 
@@ -172,13 +229,18 @@ def submit(
     spec: Annotated[JobSpec, Depends(_with_bundle)],
     key: IdempotencyKeyHeader = None,
 ) -> schemas.Job:
-    """Send a form with the job file as `spec`, and a zip or tar.gz of your folder's content as `code`:
-    `curl -F spec=@job.yaml -F code=@code.zip`. If the job needs no code or names a `bundle`, the body can be just the spec, in JSON or
-    YAML. Code that lacks the command's script is refused. A script without any code gets an entry in `warnings`.
+    """Send a form with the job file as `spec`, and a zip or tar.gz of your folder's content as
+    `code`: `curl -F spec=@job.yaml -F code=@code.zip`. If the job needs no code or names a
+    `bundle`, the body can be just the spec, in JSON or YAML. Code that lacks the command's script
+    is refused. A script without any code gets an entry in `warnings`.
 
-    Returns 201 with the new job. If you repeat a request with the same `Idempotency-Key`, returns 200 with the
-    existing job, or 409 if the body is different. A job that no node can run is accepted with the reason `WaitingForNodes`."""
-    job, created = here.submission.submit(spec, idempotency_key=key, body_hash=fingerprint_spec(spec))
+    Returns 201 with the new job. If you repeat a request with the same `Idempotency-Key`, returns
+    200 with the existing job, or 409 if the body is different. A job that no node can run is
+    accepted with the reason `WaitingForNodes`.
+    """
+    job, created = here.submission.submit(
+        spec, idempotency_key=key, body_hash=fingerprint_spec(spec)
+    )
     return _submission_response(here, request, response, job, created)
 
 
@@ -189,33 +251,59 @@ def _job_response(here: UseCases, job: Job) -> schemas.Job:
 def _job_responses(here: UseCases, jobs: list[Job]) -> list[schemas.Job]:
     warnings = here.queries.warnings([job.id for job in jobs])
     forecasts = here.costs.forecast(jobs, only_limited=True)
-    return [serialize_job(job, warnings[job.id], here.folder_of(job), forecasts[job.id], here.clock.now()) for job in jobs]
+    return [
+        serialize_job(
+            job, warnings[job.id], here.folder_of(job), forecasts[job.id], here.clock.now()
+        )
+        for job in jobs
+    ]
 
 
-def _submission_response(here: UseCases, request: Request, response: Response, job: Job, created: bool) -> schemas.Job:
+def _submission_response(
+    here: UseCases, request: Request, response: Response, job: Job, created: bool
+) -> schemas.Job:
     response.status_code = 201 if created else 200
     response.headers["Location"] = str(request.app.url_path_for("job", ref=job.id))
     return _job_response(here, job)
 
 
 def fingerprint_spec(spec: JobSpec) -> str:
-    """Return a hash that is the same for equivalent specs, even if a later version adds fields. Covers only the names of secrets, because a
-    short value could be guessed from its hash."""
+    """Return a hash that is the same for equivalent specs, even if a later version adds fields.
+
+    Covers only the names of secrets, because a
+    short value could be guessed from its hash.
+    """
     known = split_secret_values(spec)[0].model_dump(mode="json", exclude_defaults=True)
     known["framework"] = spec.framework  # it had no default in release 0.2
     if spec.resources.gpus_per_node:  # then asking for one rank differs from leaving that open
-        known["resources"] |= spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
+        known["resources"] |= spec.resources.model_dump(
+            include=set(FOLLOW_GPUS), exclude_unset=True
+        )
     return hashlib.sha256(json.dumps(known, sort_keys=True).encode()).hexdigest()
 
 
-@router.post("/plan", summary="Plan a job", responses=error_responses(400, 413, 422), openapi_extra=describe_body())
+@router.post(
+    "/plan",
+    summary="Plan a job",
+    responses=error_responses(400, 413, 422),
+    openapi_extra=describe_body(),
+)
 def plan(here: ServerContext, submitted: SubmissionBody) -> schemas.Plan:
-    """Takes the same body as a submit, and checks it. Returns where the job would run now, or why it would wait. Stores nothing."""
+    """Takes the same body as a submit, and checks it.
+
+    Returns where the job would run now, or why it would wait. Stores nothing.
+    """
     spec = here.validator.with_defaults(submitted.spec)
     chosen = chosen_values(spec, list_unset_fields(submitted.spec))
     warnings = here.validator.check_script(spec, submitted.code.files if submitted.code else None)
     warnings += masking_warnings(split_secret_values(spec)[1])
-    return serialize_plan(here.planner.plan(spec), here.validator.starts_from(spec), here.validator.caveat(spec), chosen, warnings)
+    return serialize_plan(
+        here.planner.plan(spec),
+        here.validator.starts_from(spec),
+        here.validator.caveat(spec),
+        chosen,
+        warnings,
+    )
 
 
 @router.get("", summary="List jobs", responses=error_responses(404, 409, 422))
@@ -223,33 +311,81 @@ def jobs(
     here: ServerContext,
     limit: LimitParam = 50,
     cursor: CursorParam = None,
-    state: Annotated[JobState | None, Query(description=f"Only jobs in this state: {', '.join(JobState)}.")] = None,
+    state: Annotated[
+        JobState | None, Query(description=f"Only jobs in this state: {', '.join(JobState)}.")
+    ] = None,
     label: Annotated[
         list[Annotated[str, StringConstraints(max_length=264)]] | None,
-        Query(max_length=16, description="Only jobs with this label: `name=value`, up to 264 characters. Up to 16 labels; all must match."),
+        Query(
+            max_length=16,
+            description=(
+                "Only jobs with this label: `name=value`, up to 264 characters. Up to 16 labels; "
+                "all must match."
+            ),
+        ),
     ] = None,
-    q: Annotated[str, Query(max_length=200, description="Only jobs with this text in their name or id, up to 200 characters.")] = "",
-    project: Annotated[str, Query(max_length=63, description="Only jobs of this project, up to 63 characters.")] = "",
-    active_first: Annotated[bool, Query(description="true or false. true lists active jobs by state, then those that ended last.")] = False,
-    member_of: Annotated[
-        str, Query(max_length=200, description="The members of this sweep or study: its id or name, up to 200 characters.")
+    q: Annotated[
+        str,
+        Query(
+            max_length=200,
+            description="Only jobs with this text in their name or id, up to 200 characters.",
+        ),
     ] = "",
-    user: Annotated[str, Query(max_length=200, description="Only jobs that this user submitted, up to 200 characters.")] = "",
+    project: Annotated[
+        str, Query(max_length=63, description="Only jobs of this project, up to 63 characters.")
+    ] = "",
+    active_first: Annotated[
+        bool,
+        Query(
+            description=(
+                "true or false. true lists active jobs by state, then those that ended last."
+            )
+        ),
+    ] = False,
+    member_of: Annotated[
+        str,
+        Query(
+            max_length=200,
+            description="The members of this sweep or study: its id or name, up to 200 characters.",
+        ),
+    ] = "",
+    user: Annotated[
+        str,
+        Query(
+            max_length=200, description="Only jobs that this user submitted, up to 200 characters."
+        ),
+    ] = "",
 ) -> Page[schemas.Job]:
-    """Newest first, unless you set `active_first`. A sweep or study is one item. Its members appear only with `member_of`."""
+    """Newest first, unless you set `active_first`.
+
+    A sweep or study is one item. Its members appear only with `member_of`.
+    """
     owner = member_of and here.service.job(member_of).id
-    page, following = here.queries.jobs(state, parse_labels(label or []), limit, cursor, q, active_first, project, owner, user)
+    page, following = here.queries.jobs(
+        state, parse_labels(label or []), limit, cursor, q, active_first, project, owner, user
+    )
     return Page[schemas.Job](items=_job_responses(here, page), next_cursor=following)
 
 
 def parse_labels(given: list[str]) -> dict[str, str]:
     pairs = [text.partition("=") for text in given]
-    bad = [text for text, (name, equals, value) in zip(given, pairs, strict=True) if not (equals and _is_valid_label(name, value))]
+    bad = [
+        text
+        for text, (name, equals, value) in zip(given, pairs, strict=True)
+        if not (equals and _is_valid_label(name, value))
+    ]
     if bad:
         message = f"{bad[0][:100]!r} must be name=value, with a valid label name and value"
         raise validation_error([schemas.FieldProblem(field="label", message=message)])
     if len({name for name, _, _ in pairs}) < len(pairs):
-        raise validation_error([schemas.FieldProblem(field="label", message="use each label name only once; a job has one value per name")])
+        raise validation_error(
+            [
+                schemas.FieldProblem(
+                    field="label",
+                    message="use each label name only once; a job has one value per name",
+                )
+            ]
+        )
     return {name: value for name, _, value in pairs}
 
 
@@ -267,10 +403,23 @@ def job(here: ServerContext, ref: JobRefParam) -> schemas.Job:
     return _job_response(here, here.service.job(ref))
 
 
-@router.post("/{ref}", summary="Change an active job", responses=error_responses(404, 409, 413, 422), openapi_extra=body(ChangeRequest))
-def change(here: ServerContext, ref: JobRefParam, asked: Annotated[ChangeRequest, Depends(json_body(ChangeRequest))]) -> schemas.Job:
-    """Changes the budgets, priority, secrets or cost limit of a job or sweep, or lets it borrow GPUs. If its old limit has suspended it,
-    it resumes by itself. Returns 409 if it has ended, or has spent the new limit too."""
+@router.post(
+    "/{ref}",
+    summary="Change an active job",
+    responses=error_responses(404, 409, 413, 422),
+    openapi_extra=body(ChangeRequest),
+)
+def change(
+    here: ServerContext,
+    ref: JobRefParam,
+    asked: Annotated[ChangeRequest, Depends(json_body(ChangeRequest))],
+) -> schemas.Job:
+    """Changes the budgets, priority, secrets or cost limit of a job or sweep, or lets it borrow
+    GPUs.
+
+    If its old limit has suspended it,
+    it resumes by itself. Returns 409 if it has ended, or has spent the new limit too.
+    """
     changed = here.service.one(ref)
     if asked.set:
         changed = here.service.change(changed.id, asked.set)
@@ -288,26 +437,50 @@ def change(here: ServerContext, ref: JobRefParam, asked: Annotated[ChangeRequest
     openapi_extra=body(CancelRequest, required=False),
 )
 def cancel(
-    here: ServerContext, ref: JobRefParam, asked: Annotated[CancelRequest, Depends(json_body(CancelRequest, required=False))]
+    here: ServerContext,
+    ref: JobRefParam,
+    asked: Annotated[CancelRequest, Depends(json_body(CancelRequest, required=False))],
 ) -> schemas.Job:
-    """Sends SIGTERM to all ranks, and SIGKILL after the grace period. Then saves the newest snapshot as a checkpoint. If the job is already
-    being cancelled, you can only shorten the grace period or add `force`. Returns 409 if the job has already succeeded or failed."""
+    """Sends SIGTERM to all ranks, and SIGKILL after the grace period.
+
+    Then saves the newest snapshot as a checkpoint. If the job is already being cancelled, you can
+    only shorten the grace period or add `force`. Returns 409 if the job has already succeeded or
+    failed.
+    """
     return _job_response(here, here.service.cancel(ref, asked.grace_s, asked.force))
 
 
-@router.post("/{ref}/suspend", summary="Suspend a job", dependencies=[no_fields], responses=error_responses(404, 409, 413, 422))
+@router.post(
+    "/{ref}/suspend",
+    summary="Suspend a job",
+    dependencies=[no_fields],
+    responses=error_responses(404, 409, 413, 422),
+)
 def suspend(here: ServerContext, ref: JobRefParam) -> schemas.Job:
-    """Ends the job's ranks, saves their newest state to storage and frees the nodes until you resume the job. Until that is done, the job
-    keeps its state, with the reason `SuspendRequested`. Then it is SUSPENDED, and `message` says from which step it will continue.
-    Idempotent. Returns 409 if the job has ended or is being cancelled."""
+    """Ends the job's ranks, saves their newest state to storage and frees the nodes until you
+    resume the job.
+
+    Until that is done, the job
+    keeps its state, with the reason `SuspendRequested`. Then it is SUSPENDED, and `message` says
+    from which step it will continue. Idempotent. Returns 409 if the job has ended or is being
+    cancelled.
+    """
     return _job_response(here, here.service.suspend(ref))
 
 
-@router.post("/{ref}/resume", summary="Resume a suspended job", dependencies=[no_fields], responses=error_responses(404, 409, 413, 422))
+@router.post(
+    "/{ref}/resume",
+    summary="Resume a suspended job",
+    dependencies=[no_fields],
+    responses=error_responses(404, 409, 413, 422),
+)
 def resume(here: ServerContext, ref: JobRefParam) -> schemas.Job:
-    """Puts a suspended job back into the queue. It continues from its newest checkpoint. Does nothing if the job is not suspended. Returns
-    409 if the job has ended or is being cancelled, or if a cost limit or its sweep holds it. Returns 403 to a submitter if an operator
-    has suspended it."""
+    """Puts a suspended job back into the queue.
+
+    It continues from its newest checkpoint. Does nothing if the job is not suspended. Returns 409
+    if the job has ended or is being cancelled, or if a cost limit or its sweep holds it. Returns
+    403 to a submitter if an operator has suspended it.
+    """
     return _job_response(here, here.service.resume(ref))
 
 
@@ -316,7 +489,10 @@ def resume(here: ServerContext, ref: JobRefParam) -> schemas.Job:
     status_code=201,
     summary="Run an ended job again",
     response_model=schemas.Job,
-    responses={200: {"model": schemas.Job, "description": "The existing retry"}, **error_responses(404, 409, 413, 422)},
+    responses={
+        200: {"model": schemas.Job, "description": "The existing retry"},
+        **error_responses(404, 409, 413, 422),
+    },
     openapi_extra=body(RetryRequest, required=False),
 )
 def retry(
@@ -327,26 +503,50 @@ def retry(
     asked: Annotated[RetryRequest, Depends(_keep_retry_bundle)],
     key: IdempotencyKeyHeader = None,
 ) -> schemas.Job:
-    """Creates a new job with the spec and secrets of an ended one, and your changes in `set` and `command`. It starts from the newest
-    intact checkpoint, or from the one of `step`, and has its own folder in storage. Returns 201 with the new job. Returns 200 with the
-    existing retry if you repeat the request with the same `Idempotency-Key`, or while that retry is still active."""
+    """Creates a new job with the spec and secrets of an ended one, and your changes in `set` and
+    `command`.
+
+    It starts from the newest
+    intact checkpoint, or from the one of `step`, and has its own folder in storage. Returns 201
+    with the new job. Returns 200 with the existing retry if you repeat the request with the same
+    `Idempotency-Key`, or while that retry is still active.
+    """
     job, created = here.submission.retry(ref, asked.step, key, asked.changes)
     return _submission_response(here, request, response, job, created)
 
 
-@router.delete("/{ref}", status_code=204, summary="Delete a job", responses=error_responses(404, 409, 422))
+@router.delete(
+    "/{ref}", status_code=204, summary="Delete a job", responses=error_responses(404, 409, 422)
+)
 def delete(here: ServerContext, ref: JobRefParam) -> None:
-    """Deletes an ended job with its checkpoints, logs and history. You cannot undo this, so it needs the job's id, not its name. Returns
-    409 if the job is still active, has a pinned checkpoint, or another job still needs one of its checkpoints."""
+    """Deletes an ended job with its checkpoints, logs and history.
+
+    You cannot undo this, so it needs the job's id, not its name. Returns 409 if the job is still
+    active, has a pinned checkpoint, or another job still needs one of its checkpoints.
+    """
     here.deletion.delete(ref)
 
 
-@router.post("/{ref}/drills", summary="Run a drill", responses=error_responses(404, 409, 413, 422), openapi_extra=body(DrillRequest))
-def drill(here: ServerContext, ref: JobRefParam, asked: Annotated[DrillRequest, Depends(json_body(DrillRequest))]) -> schemas.Drill:
-    """Injects a real fault into a running job, so that you can watch it recover. The incident is marked as a drill."""
+@router.post(
+    "/{ref}/drills",
+    summary="Run a drill",
+    responses=error_responses(404, 409, 413, 422),
+    openapi_extra=body(DrillRequest),
+)
+def drill(
+    here: ServerContext,
+    ref: JobRefParam,
+    asked: Annotated[DrillRequest, Depends(json_body(DrillRequest))],
+) -> schemas.Drill:
+    """Injects a real fault into a running job, so that you can watch it recover.
+
+    The incident is marked as a drill.
+    """
     return schemas.Drill(message=here.drills.drill(ref, asked.fault, asked.rank))
 
 
 def list_body_models() -> list[type[Any]]:
-    """Return the models of request bodies, which FastAPI does not see because the routes parse the bodies themselves."""
+    """Return the models of request bodies, which FastAPI does not see because the routes parse the
+    bodies themselves.
+    """
     return [JobSpec, CancelRequest, RetryRequest, ChangeRequest, DrillRequest]

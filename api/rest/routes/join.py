@@ -1,4 +1,7 @@
-"""Join tokens, and the requests of `keepstep join`. Those are not in the public API, and ``auth`` checks their token."""
+"""Join tokens, and the requests of `keepstep join`.
+
+Those are not in the public API, and ``auth`` checks their token.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ class InvitationRequest(BaseModel):
     """How long machines can join."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
-    expires_in_s: float = Field(LIFETIME_S, ge=1, le=31536000, description="Seconds until the token expires, 1 to 31536000.")
+    expires_in_s: float = Field(
+        LIFETIME_S, ge=1, le=31536000, description="Seconds until the token expires, 1 to 31536000."
+    )
 
 
 @router.post(
@@ -37,10 +42,15 @@ class InvitationRequest(BaseModel):
     openapi_extra=body(InvitationRequest, required=False),
 )
 async def create_join_token(
-    here: ServerContext, request: Request, asked: Annotated[InvitationRequest, Depends(json_body(InvitationRequest, required=False))]
+    here: ServerContext,
+    request: Request,
+    asked: Annotated[InvitationRequest, Depends(json_body(InvitationRequest, required=False))],
 ) -> schemas.Invitation:
-    """Returns the line that adds machines to the cluster. Its token also ends with the token that you send. Returns 409 unless the server
-    runs as `keepstep up --host ADDRESS`."""
+    """Returns the line that adds machines to the cluster.
+
+    Its token also ends with the token that you send. Returns 409 unless the server
+    runs as `keepstep up --host ADDRESS`.
+    """
     require_token(request)
     return get_join_gate(request).invite(asked.expires_in_s, here.principal.token_id or "")
 
@@ -52,11 +62,20 @@ async def describe_server(request: Request) -> messages.ServerFacts:
 
 @machine_router.post(messages.STORAGE)
 async def prove_storage(
-    request: Request, asked: Annotated[messages.StorageChallenge, Depends(json_body(messages.StorageChallenge))]
+    request: Request,
+    asked: Annotated[messages.StorageChallenge, Depends(json_body(messages.StorageChallenge))],
 ) -> messages.StorageResponse:
     return await THREADS.run(get_join_gate(request).respond, asked)
 
 
 @machine_router.post(messages.JOIN)
-async def join(request: Request, asked: Annotated[messages.JoinRequest, Depends(json_body(messages.JoinRequest))]) -> messages.JoinVerdict:
-    return await THREADS.run(get_join_gate(request).decide, asked, credentials.client_address(request), request.scope[auth.ISSUER])
+async def join(
+    request: Request,
+    asked: Annotated[messages.JoinRequest, Depends(json_body(messages.JoinRequest))],
+) -> messages.JoinVerdict:
+    return await THREADS.run(
+        get_join_gate(request).decide,
+        asked,
+        credentials.client_address(request),
+        request.scope[auth.ISSUER],
+    )

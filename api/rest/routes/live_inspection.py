@@ -20,8 +20,15 @@ from orchestrator.core.spec.sections import MAX_WORLD_SIZE
 from orchestrator.core.spec.value_types import make_spec_error
 from workers.contract.execs import CHUNK_BYTES, ExecInput, Terminal
 
-router = APIRouter(prefix="/jobs/{ref}", tags=["inside a job"], responses=error_responses(404, 409, 422), route_class=threads.PooledRoute)
-ExecId = Annotated[str, Path(min_length=1, max_length=100, description="Id of the command, 1 to 100 characters.")]
+router = APIRouter(
+    prefix="/jobs/{ref}",
+    tags=["inside a job"],
+    responses=error_responses(404, 409, 422),
+    route_class=threads.PooledRoute,
+)
+ExecId = Annotated[
+    str, Path(min_length=1, max_length=100, description="Id of the command, 1 to 100 characters.")
+]
 COMMAND_BYTES = 16 * 1024
 # They mostly wait; more would use up the calls to Ray that the control loop needs too.
 _OUTPUT = threads.RequestPool("exec-output", 8)
@@ -29,10 +36,14 @@ _OUTPUT = threads.RequestPool("exec-output", 8)
 
 def _validate_command(command: list[str]) -> list[str]:
     if command[:1] == [""] or any("\0" in word for word in command):
-        raise make_spec_error("must not contain NUL (\\u0000), and its first string must not be empty")
+        raise make_spec_error(
+            "must not contain NUL (\\u0000), and its first string must not be empty"
+        )
     size = sum(len(word.encode()) + 1 for word in command)
     if size > COMMAND_BYTES:
-        raise make_spec_error(f"has {size} bytes; at most {COMMAND_BYTES} are possible, send long text as input")
+        raise make_spec_error(
+            f"has {size} bytes; at most {COMMAND_BYTES} are possible, send long text as input"
+        )
     return command
 
 
@@ -53,29 +64,47 @@ class TerminalRequest(_ExecBody):
 
     rows: int = Field(ge=0, le=65535, description="0 to 65535.")
     columns: int = Field(ge=0, le=65535, description="0 to 65535.")
-    term: str = Field("xterm", pattern=r"^[A-Za-z0-9.+_-]{1,100}$", description="The value of TERM: 1 to 100 letters, digits and . + _ -")
+    term: str = Field(
+        "xterm",
+        pattern=r"^[A-Za-z0-9.+_-]{1,100}$",
+        description="The value of TERM: 1 to 100 letters, digits and . + _ -",
+    )
 
 
 class ExecRequest(_ExecBody):
     """A command to run beside a rank."""
 
-    rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
+    rank: int = Field(
+        0,
+        ge=0,
+        lt=MAX_WORLD_SIZE,
+        description=f"0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.",
+    )
     command: Annotated[list[str], AfterValidator(_validate_command)] = Field(
         [], description="Program and arguments, 16 KiB in all; empty: a shell."
     )
-    terminal: TerminalRequest | None = Field(None, description="{rows, columns, term}: give the command a terminal; null: pipes.")
+    terminal: TerminalRequest | None = Field(
+        None, description="{rows, columns, term}: give the command a terminal; null: pipes."
+    )
 
 
 class InputRequest(_ExecBody):
     """Input for a command. An empty body only shows that the client is still there."""
 
-    offset: int = Field(0, ge=0, lt=2**63, description="Bytes of input before `data`. What the command has already got is skipped.")
+    offset: int = Field(
+        0,
+        ge=0,
+        lt=2**63,
+        description="Bytes of input before `data`. What the command has already got is skipped.",
+    )
     data: Annotated[str, AfterValidator(_validate_base64)] = Field(
         "", max_length=2 * CHUNK_BYTES, description="Base64, at most 64 KiB of it."
     )
     close: bool = Field(False, description="true: the input ends after `data`.")
     interrupt: bool = Field(False, description="true: send SIGINT.")
-    terminal: TerminalRequest | None = Field(None, description="{rows, columns}: the new size of the window.")
+    terminal: TerminalRequest | None = Field(
+        None, description="{rows, columns}: the new size of the window."
+    )
 
 
 BODIES = (ExecRequest, InputRequest)
@@ -87,9 +116,15 @@ def _terminal(asked: TerminalRequest | None) -> Terminal | None:
 
 @router.get("/stacks", summary="Get the stacks of all ranks", responses=error_responses(409))
 def stacks(here: ServerContext, ref: JobRefParam) -> Page[schemas.Stack]:
-    """Shows what each rank does now, without pausing it. Ranks with equal stacks share one item. There is only one page."""
+    """Shows what each rank does now, without pausing it.
+
+    Ranks with equal stacks share one item. There is only one page.
+    """
     return Page[schemas.Stack](
-        items=[schemas.Stack(ranks=ranks, text=text) for text, ranks in here.live.stacks(ref).items()], next_cursor=None
+        items=[
+            schemas.Stack(ranks=ranks, text=text) for text, ranks in here.live.stacks(ref).items()
+        ],
+        next_cursor=None,
     )
 
 
@@ -99,20 +134,38 @@ def stacks(here: ServerContext, ref: JobRefParam) -> Page[schemas.Stack]:
     status_code=201,
     responses=error_responses(409, 413),
     openapi_extra=body(ExecRequest),
-    description="Records the command in the job's events. It starts with the first request for its input or output. After "
-    f"{EXEC_LEASE_S:g} s without such a request, KeepStep kills it and all that it has started.",
+    description=(
+        "Records the command in the job's events. "
+        "It starts with the first request for its input or output. "
+        f"After {EXEC_LEASE_S:g} s without such a request, "
+        "KeepStep kills it and all that it has started."
+    ),
 )
-def open_exec(here: ServerContext, ref: JobRefParam, asked: Annotated[ExecRequest, Depends(json_body(ExecRequest))]) -> schemas.Exec:
+def open_exec(
+    here: ServerContext,
+    ref: JobRefParam,
+    asked: Annotated[ExecRequest, Depends(json_body(ExecRequest))],
+) -> schemas.Exec:
     job, exec_id = here.live.open(ref, asked.rank, asked.command, _terminal(asked.terminal))
     return schemas.Exec(id=exec_id, job_id=job.id)
 
 
-@router.post("/execs/{exec_id}/input", summary="Send input to a command", responses=error_responses(413), openapi_extra=body(InputRequest))
+@router.post(
+    "/execs/{exec_id}/input",
+    summary="Send input to a command",
+    responses=error_responses(413),
+    openapi_extra=body(InputRequest),
+)
 def write_exec(
-    here: ServerContext, ref: JobRefParam, exec_id: ExecId, asked: Annotated[InputRequest, Depends(json_body(InputRequest))]
+    here: ServerContext,
+    ref: JobRefParam,
+    exec_id: ExecId,
+    asked: Annotated[InputRequest, Depends(json_body(InputRequest))],
 ) -> schemas.ExecInput:
     """The command may accept only a part of `data`. Send the rest again."""
-    given = ExecInput(asked.offset, b64decode(asked.data), asked.close, asked.interrupt, _terminal(asked.terminal))
+    given = ExecInput(
+        asked.offset, b64decode(asked.data), asked.close, asked.interrupt, _terminal(asked.terminal)
+    )
     return schemas.ExecInput(accepted=here.live.write(ref, exec_id, given))
 
 
@@ -121,12 +174,24 @@ async def read_exec(
     here: ServerContext,
     ref: JobRefParam,
     exec_id: ExecId,
-    number: Annotated[int, Query(ge=0, lt=2**63, description="0 for the first piece, then 1, and so on. You can repeat the last one.")] = 0,
+    number: Annotated[
+        int,
+        Query(
+            ge=0,
+            lt=2**63,
+            description="0 for the first piece, then 1, and so on. You can repeat the last one.",
+        ),
+    ] = 0,
 ) -> schemas.ExecOutput:
-    """Waits up to a second for the next piece of output, which may be empty. Secrets are masked as in logs."""
+    """Waits up to a second for the next piece of output, which may be empty.
+
+    Secrets are masked as in logs.
+    """
     output = await _OUTPUT.run(here.live.read, ref, exec_id, number)
     return schemas.ExecOutput(
-        stdout=b64encode(output.stdout).decode(), stderr=b64encode(output.stderr).decode(), exit_code=output.exit_code
+        stdout=b64encode(output.stdout).decode(),
+        stderr=b64encode(output.stderr).decode(),
+        exit_code=output.exit_code,
     )
 
 

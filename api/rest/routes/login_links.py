@@ -18,14 +18,30 @@ router = APIRouter(tags=["web pages"])
 class LoginLink(BaseModel):
     """A link that works once."""
 
-    path: str = Field(description="Append it to the server's address. Add `&next=/nodes` to choose the first page.")
+    path: str = Field(
+        description=(
+            "Append it to the server's address. Add `&next=/nodes` to choose the first page."
+        )
+    )
     expires_in_s: int = Field(description="Seconds until the link expires.")
 
 
-@router.post("/login-links", summary="Create a login link", status_code=201, dependencies=[no_fields], responses=error_responses(403, 413))
+@router.post(
+    "/login-links",
+    summary="Create a login link",
+    status_code=201,
+    dependencies=[no_fields],
+    responses=error_responses(403, 413),
+)
 async def create_login_link(here: ServerContext, request: Request) -> LoginLink:
-    """The first browser that opens the link gets a session. This call needs the token, so that a session cannot extend itself."""
+    """The first browser that opens the link gets a session.
+
+    This call needs the token, so that a session cannot extend itself.
+    """
     require_token(request)
     return LoginLink(
-        path=f"{connections.LOGIN}?code={credentials.get_verifier(request).links.create(here.principal)}", expires_in_s=sessions.LINK_S
+        path=(
+            f"{connections.LOGIN}?code={credentials.get_verifier(request).links.create(here.principal)}"
+        ),
+        expires_in_s=sessions.LINK_S,
     )

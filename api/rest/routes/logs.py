@@ -20,7 +20,9 @@ from orchestrator.core.spec.sections import MAX_WORLD_SIZE
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs/{ref}", tags=["logs"], route_class=threads.PooledRoute)
-ANSWER = "Plain text. With `Accept: text/event-stream`, a stream of the events `log`, `job` and `end`"
+ANSWER = (
+    "Plain text. With `Accept: text/event-stream`, a stream of the events `log`, `job` and `end`"
+)
 
 
 @router.get(
@@ -40,28 +42,61 @@ async def logs(
         Query(
             ge=0,
             lt=MAX_WORLD_SIZE,
-            description=f"Only this rank, 0 to {MAX_WORLD_SIZE - 1}. Default: all, with `[rank N] ` before each line.",
+            description=(
+                f"Only this rank, 0 to {MAX_WORLD_SIZE - 1}. "
+                "Default: all, with `[rank N] ` before each line."
+            ),
         ),
     ] = None,
     generation: Annotated[
-        int | None, Query(ge=0, lt=10**9, description="Only this generation, 0 to 10^9 - 1. Default: all of the newest attempt.")
+        int | None,
+        Query(
+            ge=0,
+            lt=10**9,
+            description="Only this generation, 0 to 10^9 - 1. Default: all of the newest attempt.",
+        ),
     ] = None,
-    tail: Annotated[int | None, Query(ge=0, le=10_000, description="Only the last lines of each rank, 0 to 10000, at most 4 MiB.")] = None,
-    follow: Annotated[bool, Query(description="true or false: keep sending new output until the job has ended.")] = False,
+    tail: Annotated[
+        int | None,
+        Query(
+            ge=0,
+            le=10_000,
+            description="Only the last lines of each rank, 0 to 10000, at most 4 MiB.",
+        ),
+    ] = None,
+    follow: Annotated[
+        bool, Query(description="true or false: keep sending new output until the job has ended.")
+    ] = False,
     timestamps: Annotated[
-        bool, Query(description="true or false: begin each line of plain text with its time in UTC, or with `-` if it has none.")
+        bool,
+        Query(
+            description=(
+                "true or false: begin each line of plain text with its time in UTC, "
+                "or with `-` if it has none."
+            )
+        ),
     ] = False,
     accept: Annotated[str, Header(include_in_schema=False)] = "",
     last_event_id: Annotated[
         str | None,
-        Header(alias="Last-Event-ID", max_length=60_000, description="Continue an event stream after this id, at most 60,000 characters."),
+        Header(
+            alias="Last-Event-ID",
+            max_length=60_000,
+            description="Continue an event stream after this id, at most 60,000 characters.",
+        ),
     ] = None,
 ) -> GuardedStreamResponse:
-    """Returns the output as a terminal would show it, so progress bars appear only in their latest state. Invalid UTF-8 becomes U+FFFD.
-    If the newest generation has fewer lines than `tail`, lines from earlier generations come first, and a line marks each restart. With
-    `follow`, text that ends with a carriage return is the current state of a progress bar. The next text from that rank replaces it.
-    Within a generation, the lines of all ranks come in time order; with `follow`, new ones come as they are stored. A `log` event has
-    `attempt`, `generation`, `rank`, `text` and `at`: when the line was finished, or null if that is unknown."""
+    """Returns the output as a terminal would show it, so progress bars appear only in their latest
+    state.
+
+    Invalid UTF-8 becomes U+FFFD.
+    If the newest generation has fewer lines than `tail`, lines from earlier generations come first,
+    and a line marks each restart. With `follow`, text that ends with a carriage return is the
+    current state of a progress bar. The next text from that rank replaces it. Within a generation,
+    the lines of all ranks come in time order; with `follow`, new ones come as they are stored. A
+    `log` event has `attempt`, `generation`, `rank`, `text` and `at`: when the line was finished, or
+    null if that is unknown.
+    """
     job = await threads.STREAMS.run(here.service.job, ref)
     _check_exists(job, rank, generation)
 
@@ -70,63 +105,113 @@ async def logs(
 
     wanted = log_stream.LogSelection(rank, generation, tail, follow)
     store = await threads.get_logs_pool(job.spec.checkpoint.storage).ask(here.logs_of, job)
-    plain = None if EVENTS in accept else log_stream.PlainTextFormat(timestamps, prefixed=rank is None, marked=tail is not None)
+    plain = (
+        None
+        if EVENTS in accept
+        else log_stream.PlainTextFormat(timestamps, prefixed=rank is None, marked=tail is not None)
+    )
     source = await log_stream.prefetch_first_chunk(
         log_stream.stream_logs(store, wanted, job, ask, _parse_last_event_id(last_event_id), plain)
     )
-    return streaming.sse_response(source) if EVENTS in accept else GuardedStreamResponse(source, media_type="text/plain; charset=utf-8")
+    return (
+        streaming.sse_response(source)
+        if EVENTS in accept
+        else GuardedStreamResponse(source, media_type="text/plain; charset=utf-8")
+    )
 
 
 @router.get(
     "/logs/preparation",
     summary="Read how a job's nodes were prepared",
     response_class=GuardedStreamResponse,
-    responses={200: {"description": "Plain text", "content": {"text/plain": {}}}, **error_responses(404, 409, 422)},
+    responses={
+        200: {"description": "Plain text", "content": {"text/plain": {}}},
+        **error_responses(404, 409, 422),
+    },
 )
 async def preparation(here: ServerContext, ref: JobRefParam) -> GuardedStreamResponse:
-    """Returns the output of uv and `runtime.setup` from each node and attempt, oldest first. Empty if there was nothing to prepare."""
+    """Returns the output of uv and `runtime.setup` from each node and attempt, oldest first.
+
+    Empty if there was nothing to prepare.
+    """
     job = await threads.STREAMS.run(here.service.job, ref)
-    source = threads.get_logs_pool(job.spec.checkpoint.storage).each(read_preparation_log(here.folder_of(job)))
-    return GuardedStreamResponse(await log_stream.prefetch_first_chunk(source), media_type="text/plain; charset=utf-8")
+    source = threads.get_logs_pool(job.spec.checkpoint.storage).each(
+        read_preparation_log(here.folder_of(job))
+    )
+    return GuardedStreamResponse(
+        await log_stream.prefetch_first_chunk(source), media_type="text/plain; charset=utf-8"
+    )
 
 
 @router.get(
     "/logs/search",
     summary="Search a job's logs",
     responses=error_responses(404, 409, 422),
-    description=f"Searches the logs of all attempts from the end. Stops after `limit` lines, {log_search.MAX_BYTES // 1024**2} MiB or "
-    f"{log_search.MAX_S:g} s. To reach older lines, choose a rank or a generation.",
+    description=(
+        "Searches the logs of all attempts from the end. "
+        f"Stops after `limit` lines, {log_search.MAX_BYTES // 1024**2} MiB or "
+        f"{log_search.MAX_S:g} s. To reach older lines, choose a rank or a generation."
+    ),
 )
 async def search_logs(
     here: ServerContext,
     ref: JobRefParam,
-    text: Annotated[str, Query(max_length=200, description="Plain text to find, at most 200 characters. Case is ignored.")] = "",
-    rank: Annotated[int | None, Query(ge=0, lt=MAX_WORLD_SIZE, description=f"Only this rank, 0 to {MAX_WORLD_SIZE - 1}.")] = None,
-    generation: Annotated[int | None, Query(ge=0, lt=10**9, description="Only this generation, 0 to 10^9 - 1.")] = None,
-    limit: Annotated[int, Query(ge=1, le=log_search.MAX_LINES, description="Maximum number of lines, 1 to 1000.")] = 100,
+    text: Annotated[
+        str,
+        Query(
+            max_length=200,
+            description="Plain text to find, at most 200 characters. Case is ignored.",
+        ),
+    ] = "",
+    rank: Annotated[
+        int | None,
+        Query(ge=0, lt=MAX_WORLD_SIZE, description=f"Only this rank, 0 to {MAX_WORLD_SIZE - 1}."),
+    ] = None,
+    generation: Annotated[
+        int | None, Query(ge=0, lt=10**9, description="Only this generation, 0 to 10^9 - 1.")
+    ] = None,
+    limit: Annotated[
+        int, Query(ge=1, le=log_search.MAX_LINES, description="Maximum number of lines, 1 to 1000.")
+    ] = 100,
 ) -> schemas.LogSearch:
     job = await threads.STREAMS.run(here.service.job, ref)
     found = await find_lines(here, job, text, rank, generation, limit, threads.ANSWER_S)
     lines = [
-        schemas.LogLine(attempt=line.attempt, generation=line.generation, rank=line.rank, at=format_log_time(line.at), text=line.text)
+        schemas.LogLine(
+            attempt=line.attempt,
+            generation=line.generation,
+            rank=line.rank,
+            at=format_log_time(line.at),
+            text=line.text,
+        )
         for line in found.lines
     ]
     return schemas.LogSearch(lines=lines, complete=found.complete)
 
 
 async def find_lines(
-    here: UseCases, job: Job, text: str, rank: int | None, generation: int | None, limit: int, wait_s: float
+    here: UseCases,
+    job: Job,
+    text: str,
+    rank: int | None,
+    generation: int | None,
+    limit: int,
+    wait_s: float,
 ) -> log_search.LogSearchResult:
     """Search in the threads of the job's storage. Raises ApiProblem 404, Unavailable."""
     _check_exists(job, rank, generation)
     pool = threads.get_logs_pool(job.spec.checkpoint.storage)
-    return await pool.within(wait_s, lambda: log_search.search_logs(here.logs_of(job), text, rank, generation, limit))
+    return await pool.within(
+        wait_s, lambda: log_search.search_logs(here.logs_of(job), text, rank, generation, limit)
+    )
 
 
 def _check_exists(job: Job, rank: int | None, generation: int | None) -> None:
     size = job.spec.resources.world_size
     if rank is not None and rank >= size:
-        raise HttpError(404, "rank_not_found", f"job {job.id} has ranks 0 to {size - 1}, not {rank}")
+        raise HttpError(
+            404, "rank_not_found", f"job {job.id} has ranks 0 to {size - 1}, not {rank}"
+        )
     if generation is not None and generation > job.generation:
         detail = f"job {job.id} has no generation {generation} yet; the newest is {job.generation}"
         raise HttpError(404, "generation_not_found", detail)
@@ -136,4 +221,6 @@ def _parse_last_event_id(last_event_id: str | None) -> log_stream.LogStreamCurso
     try:
         return log_stream.parse_cursor(last_event_id) if last_event_id else None
     except ValueError as error:
-        raise validation_error([schemas.FieldProblem(field="Last-Event-ID", message=str(error))]) from error
+        raise validation_error(
+            [schemas.FieldProblem(field="Last-Event-ID", message=str(error))]
+        ) from error

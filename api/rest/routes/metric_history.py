@@ -16,13 +16,24 @@ from keepstep.protocol.status_page import MAX_STEP
 from orchestrator.services.jobs.results.metric_history import POINTS, CurvesByName, MetricHistory
 
 router = APIRouter(
-    prefix="/jobs/{ref}/metrics", tags=["history"], responses=error_responses(404, 409, 422), route_class=threads.PooledRoute
+    prefix="/jobs/{ref}/metrics",
+    tags=["history"],
+    responses=error_responses(404, 409, 422),
+    route_class=threads.PooledRoute,
 )
 MetricNamesParam = Annotated[
     list[str] | None,
-    Query(max_length=500, description="Only these metrics. Separate names with commas, or repeat this up to 500 times. Default: all."),
+    Query(
+        max_length=500,
+        description=(
+            "Only these metrics. Separate names with commas, or repeat this up to 500 times. "
+            "Default: all."
+        ),
+    ),
 ]
-FromStep = Annotated[int, Query(ge=0, le=MAX_STEP, description="The first step to include, 0 to 2^53 - 1.")]
+FromStep = Annotated[
+    int, Query(ge=0, le=MAX_STEP, description="The first step to include, 0 to 2^53 - 1.")
+]
 
 
 @router.get("", summary="Get a job's metrics as curves", response_model=Page[schemas.Metric])
@@ -31,24 +42,46 @@ async def metric_curves(
     ref: JobRefParam,
     names: MetricNamesParam = None,
     from_step: FromStep = 0,
-    to_step: Annotated[int, Query(ge=0, le=MAX_STEP, description="The last step to include, 0 to 2^53 - 1.")] = MAX_STEP,
-    points: Annotated[int, Query(ge=1, le=10_000, description="Maximum number of points per metric, 1 to 10000.")] = POINTS,
+    to_step: Annotated[
+        int, Query(ge=0, le=MAX_STEP, description="The last step to include, 0 to 2^53 - 1.")
+    ] = MAX_STEP,
+    points: Annotated[
+        int, Query(ge=1, le=10_000, description="Maximum number of points per metric, 1 to 10000.")
+    ] = POINTS,
 ) -> Response:
-    """One series per metric across all attempts and restarts, ordered by name. A repeated step appears once, with its newest value.
-    Metrics without a value in the range are left out. The answer is always a single page with at most 100,000 points."""
-    return await _build_response(here, ref, lambda history: (history.curves(_split(names), from_step, to_step, points), None))
+    """One series per metric across all attempts and restarts, ordered by name.
+
+    A repeated step appears once, with its newest value.
+    Metrics without a value in the range are left out. The answer is always a single page with at
+    most 100,000 points.
+    """
+    return await _build_response(
+        here, ref, lambda history: (history.curves(_split(names), from_step, to_step, points), None)
+    )
 
 
-@router.get("/values", summary="Export every value of a job's metrics", response_model=Page[schemas.Metric])
+@router.get(
+    "/values", summary="Export every value of a job's metrics", response_model=Page[schemas.Metric]
+)
 async def metric_values(
     here: ServerContext,
     ref: JobRefParam,
     names: MetricNamesParam = None,
     from_step: FromStep = 0,
-    cursor: Annotated[int, Query(ge=0, le=MAX_STEP, description="`next_cursor` from the previous page, 0 to 2^53 - 1.")] = 0,
+    cursor: Annotated[
+        int,
+        Query(
+            ge=0, le=MAX_STEP, description="`next_cursor` from the previous page, 0 to 2^53 - 1."
+        ),
+    ] = 0,
 ) -> Response:
-    """Each page continues the series of the previous one, with up to 65,536 points. A page may be empty even though more follow."""
-    return await _build_response(here, ref, lambda history: history.values(_split(names), max(from_step, cursor)))
+    """Each page continues the series of the previous one, with up to 65,536 points.
+
+    A page may be empty even though more follow.
+    """
+    return await _build_response(
+        here, ref, lambda history: history.values(_split(names), max(from_step, cursor))
+    )
 
 
 def _split(names: list[str] | None) -> set[str]:
@@ -56,7 +89,9 @@ def _split(names: list[str] | None) -> set[str]:
     return {name for text in names or () for name in (text, *text.split(",")) if name}
 
 
-async def _build_response(here: ServerContext, ref: str, read: Callable[[MetricHistory], tuple[CurvesByName, int | None]]) -> Response:
+async def _build_response(
+    here: ServerContext, ref: str, read: Callable[[MetricHistory], tuple[CurvesByName, int | None]]
+) -> Response:
     job = await threads.STREAMS.run(here.service.job, ref)
 
     def body() -> str:
@@ -64,6 +99,11 @@ async def _build_response(here: ServerContext, ref: str, read: Callable[[MetricH
         items = [schemas.Metric(name=name, points=points) for name, points in curves.items()]
         cursor = None if following is None else str(following)
         # Validation would copy every point.
-        return Page[schemas.Metric].model_construct(items=items, next_cursor=cursor).model_dump_json()
+        return (
+            Page[schemas.Metric].model_construct(items=items, next_cursor=cursor).model_dump_json()
+        )
 
-    return Response(await threads.get_metrics_pool(job.spec.checkpoint.storage).ask(body), media_type="application/json")
+    return Response(
+        await threads.get_metrics_pool(job.spec.checkpoint.storage).ask(body),
+        media_type="application/json",
+    )

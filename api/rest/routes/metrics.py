@@ -28,13 +28,24 @@ from workers.contract.health import Usage
 from workers.contract.timesheet import Bucket
 
 router = APIRouter(tags=["health"], route_class=threads.PooledRoute)
-TEXT: dict[int | str, dict[str, Any]] = {200: {"description": "Metrics in Prometheus text format", "content": {"text/plain": {}}}}
+TEXT: dict[int | str, dict[str, Any]] = {
+    200: {"description": "Metrics in Prometheus text format", "content": {"text/plain": {}}}
+}
 
 
-@router.get("/metrics", summary="Get Prometheus metrics", response_class=Response, responses={**TEXT, **error_responses()})
+@router.get(
+    "/metrics",
+    summary="Get Prometheus metrics",
+    response_class=Response,
+    responses={**TEXT, **error_responses()},
+)
 def metrics(here: ServerContext) -> Response:
-    """Job and node metrics come from the database, so they survive restarts and are the same on every server. They are missing while the
-    database does not respond."""
+    """Job and node metrics come from the database, so they survive restarts and are the same on
+    every server.
+
+    They are missing while the
+    database does not respond.
+    """
     found: list[Metric] = []
     with suppress(Unavailable):  # metrics of this process do not need the database
         found += _reconciler_metrics(here.status.pass_age_s())
@@ -44,7 +55,11 @@ def metrics(here: ServerContext) -> Response:
         found += _node_metrics(nodes, here.nodes.head(), here.nodes.alarms())
         found += _gpu_metrics(here.nodes.usage(nodes))
     registry = CollectorRegistry()
-    registry.register(_StaticCollector([*found, *_server_metrics(here.status.work(), here.status.database_failures())]))
+    registry.register(
+        _StaticCollector(
+            [*found, *_server_metrics(here.status.work(), here.status.database_failures())]
+        )
+    )
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
 
 
@@ -63,28 +78,55 @@ def _job_metrics(figures: JobMetrics, now: float) -> Iterator[Metric]:
     for state, count in figures.jobs.items():
         jobs.add_metric([state], count)
     yield jobs
-    yield GaugeMetricFamily("keepstep_jobs_unreachable", "Jobs whose processes KeepStep cannot reach.", value=figures.unreachable)
-    yield _histogram("keepstep_queue_wait_seconds", "Time from submit to the first placement.", {(): figures.queue_wait}, [])
-    yield _histogram("keepstep_start_seconds", "Time from submit to the first step.", {(): figures.start}, [])
-    recovery: dict[tuple[str, ...], DurationHistogram] = {(cause,): spread for cause, spread in figures.recovery.items()}
+    yield GaugeMetricFamily(
+        "keepstep_jobs_unreachable",
+        "Jobs whose processes KeepStep cannot reach.",
+        value=figures.unreachable,
+    )
+    yield _histogram(
+        "keepstep_queue_wait_seconds",
+        "Time from submit to the first placement.",
+        {(): figures.queue_wait},
+        [],
+    )
+    yield _histogram(
+        "keepstep_start_seconds", "Time from submit to the first step.", {(): figures.start}, []
+    )
+    recovery: dict[tuple[str, ...], DurationHistogram] = {
+        (cause,): spread for cause, spread in figures.recovery.items()
+    }
     yield _histogram(
         "keepstep_recovery_seconds",
-        "Time from a failure to the next new step, or to the relaunch of scripts that report no steps. Without drills.",
+        "Time from a failure to the next new step, or to the relaunch of scripts that report no "
+        "steps. Without drills.",
         recovery,
         ["cause"],
     )
-    lost = CounterMetricFamily("keepstep_lost_steps", "Steps repeated after failures.", labels=["cause"])
+    lost = CounterMetricFamily(
+        "keepstep_lost_steps", "Steps repeated after failures.", labels=["cause"]
+    )
     for cause, steps in figures.lost_steps.items():
         lost.add_metric([cause], steps)
     yield lost
-    failures = CounterMetricFamily("keepstep_failures", "Failures of jobs, without drills.", labels=["cause", "class"])
+    failures = CounterMetricFamily(
+        "keepstep_failures", "Failures of jobs, without drills.", labels=["cause", "class"]
+    )
     for labels, count in figures.failures.items():
         failures.add_metric(list(labels), count)
     yield failures
-    yield GaugeMetricFamily("keepstep_checkpoints", "Checkpoints in storage.", value=figures.checkpoints)
+    yield GaugeMetricFamily(
+        "keepstep_checkpoints", "Checkpoints in storage.", value=figures.checkpoints
+    )
     waited = 0.0 if figures.waiting_since is None else max(0.0, now - figures.waiting_since)
-    yield GaugeMetricFamily("keepstep_longest_wait_seconds", "How long the oldest waiting job has waited. 0 if none waits.", value=waited)
-    text = "Time since the newest intact checkpoint of each job that trains and reports steps, at most the age of its attempt."
+    yield GaugeMetricFamily(
+        "keepstep_longest_wait_seconds",
+        "How long the oldest waiting job has waited. 0 if none waits.",
+        value=waited,
+    )
+    text = (
+        "Time since the newest intact checkpoint of each job that trains and reports steps, "
+        "at most the age of its attempt."
+    )
     ages = GaugeMetricFamily("keepstep_checkpoint_age_seconds", text, labels=["job_id"])
     for job_id, at in figures.checkpointed_at.items():
         ages.add_metric([job_id], max(0.0, now - at))
@@ -92,7 +134,10 @@ def _job_metrics(figures: JobMetrics, now: float) -> Iterator[Metric]:
 
 
 def _usage_metrics(totals: LedgerTotals, currency: str | None) -> Iterator[Metric]:
-    """These are gauges, because the newest seconds can change their bucket. Prometheus would read that as the reset of a counter."""
+    """These are gauges, because the newest seconds can change their bucket.
+
+    Prometheus would read that as the reset of a counter.
+    """
     for name, what, amounts, factor in (
         ("keepstep_held_seconds", "Time in which jobs held nodes", totals.seconds, 1),
         ("keepstep_held_gpu_seconds", "GPU time that jobs held", totals.gpu_hours, 3600),
@@ -102,36 +147,72 @@ def _usage_metrics(totals: LedgerTotals, currency: str | None) -> Iterator[Metri
         for bucket in Bucket:
             family.add_metric([bucket], factor * amounts.get(bucket, 0.0))
         yield family
-    cost = GaugeMetricFamily("keepstep_cost", "Cost of all held time that has a price.", labels=["bucket", "currency"])
+    cost = GaugeMetricFamily(
+        "keepstep_cost", "Cost of all held time that has a price.", labels=["bucket", "currency"]
+    )
     if currency is not None:
         for bucket in Bucket:
             cost.add_metric([bucket, currency], totals.costs.get(bucket, 0.0))
     yield cost
-    yield GaugeMetricFamily("keepstep_missing_prices", "Prices that keepstep_cost lacks.", value=len(totals.missing_prices))
+    yield GaugeMetricFamily(
+        "keepstep_missing_prices",
+        "Prices that keepstep_cost lacks.",
+        value=len(totals.missing_prices),
+    )
 
 
-def _node_metrics(views: Sequence[NodeView], head: NodeRecord | None, alarms: ClusterAlarms) -> Iterator[Metric]:
-    nodes = GaugeMetricFamily("keepstep_nodes", "Nodes by status. A machine with several workers counts once.", labels=["status"])
+def _node_metrics(
+    views: Sequence[NodeView], head: NodeRecord | None, alarms: ClusterAlarms
+) -> Iterator[Metric]:
+    nodes = GaugeMetricFamily(
+        "keepstep_nodes",
+        "Nodes by status. A machine with several workers counts once.",
+        labels=["status"],
+    )
     for status in NodeStatus:
         nodes.add_metric([status], sum(view.advice.status is status for view in views))
-    conditions = GaugeMetricFamily("keepstep_node_conditions", "Conditions that hold now.", labels=["node", "type", "severity"])
+    conditions = GaugeMetricFamily(
+        "keepstep_node_conditions", "Conditions that hold now.", labels=["node", "type", "severity"]
+    )
     records = [view.record for view in views] + ([head] if head and head.seen.is_server else [])
-    for labels, count in Counter((record.name, c.type, c.severity) for record in records for c in record.conditions).items():
+    for labels, count in Counter(
+        (record.name, c.type, c.severity) for record in records for c in record.conditions
+    ).items():
         conditions.add_metric(labels, count)
-    cordons = GaugeMetricFamily("keepstep_node_cordoned", "1 for each cordon, by keepstep, a person or the cloud.", labels=["node", "by"])
+    cordons = GaugeMetricFamily(
+        "keepstep_node_cordoned",
+        "1 for each cordon, by keepstep, a person or the cloud.",
+        labels=["node", "by"],
+    )
     for view in views:
-        for by, cordon in ((KEEPSTEP, view.record.automatic), ("person", view.record.manual), ("cloud", view.record.notice)):
+        for by, cordon in (
+            (KEEPSTEP, view.record.automatic),
+            ("person", view.record.manual),
+            ("cloud", view.record.notice),
+        ):
             if cordon is not None:
                 cordons.add_metric([view.record.name, by], 1)
     yield from (nodes, conditions, cordons)
     tripped = alarms.breaker_since is not None
-    yield GaugeMetricFamily("keepstep_breaker_tripped", "1 while the circuit breaker stops automatic cordons.", value=tripped)
+    yield GaugeMetricFamily(
+        "keepstep_breaker_tripped",
+        "1 while the circuit breaker stops automatic cordons.",
+        value=tripped,
+    )
 
 
 def _gpu_metrics(usage: Mapping[str, Usage]) -> Iterator[Metric]:
     labels = ["node", "gpu", "job_id"]
-    busy = GaugeMetricFamily("keepstep_gpu_utilization_ratio", "Share of the time in which a GPU computes, 0 to 1.", labels=labels)
-    memory = GaugeMetricFamily("keepstep_gpu_memory_ratio", "Share of a GPU's memory that is in use, 0 to 1.", labels=labels)
+    busy = GaugeMetricFamily(
+        "keepstep_gpu_utilization_ratio",
+        "Share of the time in which a GPU computes, 0 to 1.",
+        labels=labels,
+    )
+    memory = GaugeMetricFamily(
+        "keepstep_gpu_memory_ratio",
+        "Share of a GPU's memory that is in use, 0 to 1.",
+        labels=labels,
+    )
     for node, sample in usage.items():
         for gpu in sample.gpus:
             for family, percent in ((busy, gpu.busy_percent), (memory, gpu.memory_percent)):
@@ -156,16 +237,34 @@ def _server_metrics(work: ReconcilerStats | None, database_failures: int) -> Ite
     passes = "Reconciler passes that this server has finished, and their duration."
     yield CounterMetricFamily("keepstep_reconciler_passes", passes, value=work.passes)
     yield CounterMetricFamily("keepstep_reconciler_pass_seconds", passes, value=work.seconds)
-    yield CounterMetricFamily("keepstep_reconciler_refused", "Passes that failed because the database did not respond.", value=work.refused)
-    yield CounterMetricFamily("keepstep_reconciler_errors", "Unexpected errors in the reconciler.", value=work.errors)
+    yield CounterMetricFamily(
+        "keepstep_reconciler_refused",
+        "Passes that failed because the database did not respond.",
+        value=work.refused,
+    )
+    yield CounterMetricFamily(
+        "keepstep_reconciler_errors", "Unexpected errors in the reconciler.", value=work.errors
+    )
     leads = "1 if this server leads, so that its reconciler manages all jobs, else 0."
     yield GaugeMetricFamily("keepstep_reconciler_leads", leads, value=work.leads)
-    yield CounterMetricFamily("keepstep_leases_lost", "How often another server took over from this one.", value=work.leases_lost)
+    yield CounterMetricFamily(
+        "keepstep_leases_lost",
+        "How often another server took over from this one.",
+        value=work.leases_lost,
+    )
 
 
-def _histogram(name: str, text: str, spreads: dict[tuple[str, ...], DurationHistogram], labels: list[str]) -> Metric:
+def _histogram(
+    name: str, text: str, spreads: dict[tuple[str, ...], DurationHistogram], labels: list[str]
+) -> Metric:
     family = HistogramMetricFamily(name, text, labels=labels)
     for values, spread in spreads.items():
-        buckets = [*((str(bound), within) for bound, within in zip(spread.bounds, spread.within, strict=True)), ("+Inf", spread.count)]
+        buckets = [
+            *(
+                (str(bound), within)
+                for bound, within in zip(spread.bounds, spread.within, strict=True)
+            ),
+            ("+Inf", spread.count),
+        ]
         family.add_metric(list(values), buckets, spread.total)
     return family

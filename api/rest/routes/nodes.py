@@ -22,17 +22,27 @@ from orchestrator.services.node_service import NodeService, NodeView
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(tags=["nodes"], route_class=threads.PooledRoute)
-NodeRefParam = Annotated[str, Path(min_length=1, max_length=255, description="Node name or id, 1 to 255 characters.")]
-ACCEPTED: dict[int | str, dict[str, Any]] = {202: {"model": schemas.Node, "description": "Saved, but not done yet"}}
+NodeRefParam = Annotated[
+    str, Path(min_length=1, max_length=255, description="Node name or id, 1 to 255 characters.")
+]
+ACCEPTED: dict[int | str, dict[str, Any]] = {
+    202: {"model": schemas.Node, "description": "Saved, but not done yet"}
+}
 
 
 class NodeRequest(BaseModel):
     """Who asks, and why. Both go into the history."""
 
     model_config = ConfigDict(extra="forbid", strict=True, str_strip_whitespace=True)
-    reason: Annotated[str, Field(min_length=1, max_length=500), Visible] = Field(description="A reason of 1 to 500 characters.")
+    reason: Annotated[str, Field(min_length=1, max_length=500), Visible] = Field(
+        description="A reason of 1 to 500 characters."
+    )
     actor: Annotated[str, Field(min_length=1, max_length=100), Visible] | None = Field(
-        None, description="Only with the server's own token: your name, 1 to 100 characters. Default: your network address."
+        None,
+        description=(
+            "Only with the server's own token: your name, 1 to 100 characters. "
+            "Default: your network address."
+        ),
     )
 
     @field_validator("actor")
@@ -56,20 +66,32 @@ class DrainRequest(NodeRequest):
         ge=0,
         le=2592000,
         allow_inf_nan=False,
-        description="Seconds until the machine goes away, 0 to 2592000. A job that cannot move in time saves and returns to the queue.",
+        description=(
+            "Seconds until the machine goes away, 0 to 2592000. "
+            "A job that cannot move in time saves and returns to the queue."
+        ),
     )
 
 
 class UncordonRequest(NodeRequest):
     """How to uncordon a node."""
 
-    force: bool = Field(False, description="Use the node although it has a fault. KeepStep ignores that fault until it ends.")
+    force: bool = Field(
+        False,
+        description=(
+            "Use the node although it has a fault. KeepStep ignores that fault until it ends."
+        ),
+    )
 
 
 class ClearRequest(NodeRequest):
     """Which conditions to clear."""
 
-    condition: str | None = Field(None, max_length=100, description="Only conditions of this type, up to 100 characters. Default: all.")
+    condition: str | None = Field(
+        None,
+        max_length=100,
+        description="Only conditions of this type, up to 100 characters. Default: all.",
+    )
 
 
 BODIES = (NodeRequest, DrainRequest, UncordonRequest, ClearRequest)  # for the OpenAPI document
@@ -77,12 +99,20 @@ NodeRequestBody = Annotated[NodeRequest, Depends(json_body(NodeRequest))]
 
 
 @router.get("/nodes", summary="List nodes", responses=error_responses(422))
-def nodes(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Node]:
-    """Sorted by name. A machine with several workers is listed once for each. Server processes are not listed. A lost node stays listed
-    for a day, or as long as it is cordoned."""
+def nodes(
+    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Node]:
+    """Sorted by name.
+
+    A machine with several workers is listed once for each. Server processes are not listed. A lost
+    node stays listed for a day, or as long as it is cordoned.
+    """
     views, following = paginate(here.nodes.nodes(), limit, cursor)
     usage = here.nodes.usage(views)
-    return Page[schemas.Node](items=[serialize_node(view, usage.get(view.record.name)) for view in views], next_cursor=following)
+    return Page[schemas.Node](
+        items=[serialize_node(view, usage.get(view.record.name)) for view in views],
+        next_cursor=following,
+    )
 
 
 @router.get("/nodes/{name}", summary="Get a node", responses=error_responses(404, 422))
@@ -91,32 +121,57 @@ def node(here: ServerContext, name: NodeRefParam) -> schemas.Node:
     return _node_response(here, here.nodes.node(name))
 
 
-@router.post("/nodes/{name}/cordon", summary="Cordon a node", responses=error_responses(404, 413, 422), openapi_extra=body(NodeRequest))
+@router.post(
+    "/nodes/{name}/cordon",
+    summary="Cordon a node",
+    responses=error_responses(404, 413, 422),
+    openapi_extra=body(NodeRequest),
+)
 def cordon(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> schemas.Node:
-    """Keeps new jobs off the node until a person uncordons it. Running jobs stay. This also stops a drain that a person asked for."""
+    """Keeps new jobs off the node until a person uncordons it.
+
+    Running jobs stay. This also stops a drain that a person asked for.
+    """
     return _node_response(here, asked.signed(here).cordon(name, asked.reason))
 
 
 @router.post(
-    "/nodes/{name}/drain", summary="Drain a node", responses=ACCEPTED | error_responses(404, 413, 422), openapi_extra=body(DrainRequest)
+    "/nodes/{name}/drain",
+    summary="Drain a node",
+    responses=ACCEPTED | error_responses(404, 413, 422),
+    openapi_extra=body(DrainRequest),
 )
 def drain(
-    here: ServerContext, name: NodeRefParam, asked: Annotated[DrainRequest, Depends(json_body(DrainRequest))], response: Response
+    here: ServerContext,
+    name: NodeRefParam,
+    asked: Annotated[DrainRequest, Depends(json_body(DrainRequest))],
+    response: Response,
 ) -> schemas.Node:
-    """Cordons the node and moves its jobs to other nodes. Returns 202 while it has jobs. When all have left, its `status` is `drained`."""
+    """Cordons the node and moves its jobs to other nodes.
+
+    Returns 202 while it has jobs. When all have left, its `status` is `drained`.
+    """
     view = asked.signed(here).cordon(name, asked.reason, Wish.DRAINING, asked.deadline_s)
     response.status_code = 202 if view.jobs else 200
     return _node_response(here, view)
 
 
 @router.post(
-    "/nodes/{name}/uncordon", summary="Uncordon a node", responses=error_responses(404, 409, 413, 422), openapi_extra=body(UncordonRequest)
+    "/nodes/{name}/uncordon",
+    summary="Uncordon a node",
+    responses=error_responses(404, 409, 413, 422),
+    openapi_extra=body(UncordonRequest),
 )
 def uncordon(
-    here: ServerContext, name: NodeRefParam, asked: Annotated[UncordonRequest, Depends(json_body(UncordonRequest))]
+    here: ServerContext,
+    name: NodeRefParam,
+    asked: Annotated[UncordonRequest, Depends(json_body(UncordonRequest))],
 ) -> schemas.Node:
-    """Lets the node take jobs again at once, and forgets its strikes. While its monitor or a check shows a fault, KeepStep's own cordon
-    stays unless you use `force`. Returns 409 if that is the only cordon."""
+    """Lets the node take jobs again at once, and forgets its strikes.
+
+    While its monitor or a check shows a fault, KeepStep's own cordon
+    stays unless you use `force`. Returns 409 if that is the only cordon.
+    """
     return _node_response(here, asked.signed(here).uncordon(name, asked.reason, asked.force))
 
 
@@ -128,9 +183,12 @@ def uncordon(
     openapi_extra=body(NodeRequest),
 )
 def check(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> schemas.Node:
-    """Starts an active check. A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it passes. Other
-    nodes get a quick check. When `pending_check` is null again, `last_check` has the result. Returns 409 if the node is lost or is not
-    a worker."""
+    """Starts an active check.
+
+    A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it
+    passes. Other nodes get a quick check. When `pending_check` is null again, `last_check` has the
+    result. Returns 409 if the node is lost or is not a worker.
+    """
     return _node_response(here, asked.signed(here).check(name, asked.reason))
 
 
@@ -141,10 +199,16 @@ def check(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> sc
     openapi_extra=body(ClearRequest),
 )
 def clear(
-    here: ServerContext, name: NodeRefParam, asked: Annotated[ClearRequest, Depends(json_body(ClearRequest))], response: Response
+    here: ServerContext,
+    name: NodeRefParam,
+    asked: Annotated[ClearRequest, Depends(json_body(ClearRequest))],
+    response: Response,
 ) -> schemas.Node:
-    """Ends conditions after a repair. A fault that persists comes back. If KeepStep cordoned the node, it then checks the node under load
-    and takes it back. Returns 202 until the node's monitor has cleared its conditions."""
+    """Ends conditions after a repair.
+
+    A fault that persists comes back. If KeepStep cordoned the node, it then checks the node under
+    load and takes it back. Returns 202 until the node's monitor has cleared its conditions.
+    """
     view = asked.signed(here).clear(name, asked.reason, asked.condition)
     response.status_code = 202 if view.record.pending_clear else 200
     return _node_response(here, view)
@@ -152,20 +216,29 @@ def clear(
 
 @router.get("/cluster", summary="Get the cluster's alarms", responses=error_responses())
 def cluster(here: ServerContext) -> schemas.Cluster:
-    """An alarm needs a person: the circuit breaker has stopped automatic cordons, cordons leave no node for jobs, or the
-    cluster's head has a problem."""
+    """An alarm needs a person: the circuit breaker has stopped automatic cordons, cordons leave no
+    node for jobs, or the cluster's head has a problem.
+    """
     return serialize_cluster(here.nodes.raised_alarms(), here.nodes.history(None, HISTORY))
 
 
 @router.post(
-    "/cluster/reset-breaker", summary="Reset the circuit breaker", responses=error_responses(413, 422), openapi_extra=body(NodeRequest)
+    "/cluster/reset-breaker",
+    summary="Reset the circuit breaker",
+    responses=error_responses(413, 422),
+    openapi_extra=body(NodeRequest),
 )
 def reset_breaker(here: ServerContext, asked: NodeRequestBody) -> schemas.Cluster:
-    """Lets KeepStep cordon nodes again, including those that have a fault now. Does nothing unless the breaker has tripped."""
+    """Lets KeepStep cordon nodes again, including those that have a fault now.
+
+    Does nothing unless the breaker has tripped.
+    """
     asked.signed(here).reset_breaker(asked.reason)
     return cluster(here)
 
 
 def _node_response(here: UseCases, view: NodeView) -> schemas.Node:
     name = view.record.name
-    return serialize_node(view, here.nodes.usage([view]).get(name), here.nodes.history(name, HISTORY))
+    return serialize_node(
+        view, here.nodes.usage([view]).get(name), here.nodes.history(name, HISTORY)
+    )

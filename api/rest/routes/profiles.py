@@ -19,9 +19,14 @@ from keepstep import schemas
 from orchestrator.core.spec.sections import MAX_WORLD_SIZE
 
 router = APIRouter(
-    prefix="/jobs/{ref}/profiles", tags=["profiles"], responses=error_responses(404, 409, 422), route_class=threads.PooledRoute
+    prefix="/jobs/{ref}/profiles",
+    tags=["profiles"],
+    responses=error_responses(404, 409, 422),
+    route_class=threads.PooledRoute,
 )
-ProfileId = Annotated[str, Path(min_length=1, max_length=100, description="Id of the profile, 1 to 100 characters.")]
+ProfileId = Annotated[
+    str, Path(min_length=1, max_length=100, description="Id of the profile, 1 to 100 characters.")
+]
 BINARY = "application/octet-stream"
 _STORAGE = threads.RequestPool("profiles")
 
@@ -30,30 +35,52 @@ class ProfileRequest(BaseModel):
     """The rank to profile."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
-    rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
+    rank: int = Field(
+        0,
+        ge=0,
+        lt=MAX_WORLD_SIZE,
+        description=f"0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.",
+    )
 
 
-@router.post("", summary="Profile a job", status_code=202, responses=error_responses(409, 413), openapi_extra=body(ProfileRequest))
+@router.post(
+    "",
+    summary="Profile a job",
+    status_code=202,
+    responses=error_responses(409, 413),
+    openapi_extra=body(ProfileRequest),
+)
 def start_profile(
-    here: ServerContext, ref: JobRefParam, asked: Annotated[ProfileRequest, Depends(json_body(ProfileRequest))]
+    here: ServerContext,
+    ref: JobRefParam,
+    asked: Annotated[ProfileRequest, Depends(json_body(ProfileRequest))],
 ) -> schemas.Profile:
-    """Traces the next five steps of one rank with the framework's own profiler. Poll the profile until it is READY or FAILED."""
+    """Traces the next five steps of one rank with the framework's own profiler.
+
+    Poll the profile until it is READY or FAILED.
+    """
     return serialize_profile(here.profiles.start(here.service.job(ref), asked.rank))
 
 
 @router.get("", summary="List a job's profiles")
-async def profiles(here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Profile]:
+async def profiles(
+    here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Profile]:
     """Newest first. Profiles are kept until the job is deleted."""
     job = await _STORAGE.run(here.service.job, ref)
     ids, following = paginate(await _STORAGE.ask(here.profiles.ids, job), limit, cursor)
     found = await _STORAGE.ask(lambda: [here.profiles.find(job, one) for one in ids])
-    return Page[schemas.Profile](items=[serialize_profile(one) for one in found if one], next_cursor=following)
+    return Page[schemas.Profile](
+        items=[serialize_profile(one) for one in found if one], next_cursor=following
+    )
 
 
 @router.get("/{profile_id}", summary="Get a profile")
 async def profile(here: ServerContext, ref: JobRefParam, profile_id: ProfileId) -> schemas.Profile:
     """Shows whether the trace is ready."""
-    return serialize_profile(await _STORAGE.ask(lambda: here.profiles.get(here.service.job(ref), profile_id)))
+    return serialize_profile(
+        await _STORAGE.ask(lambda: here.profiles.get(here.service.job(ref), profile_id))
+    )
 
 
 @router.get(
@@ -62,8 +89,15 @@ async def profile(here: ServerContext, ref: JobRefParam, profile_id: ProfileId) 
     response_class=GuardedStreamResponse,
     responses={200: {"description": "The trace", "content": {BINARY: {}}}, **error_responses(409)},
 )
-async def download_trace(here: ServerContext, ref: JobRefParam, profile_id: ProfileId) -> GuardedStreamResponse:
+async def download_trace(
+    here: ServerContext, ref: JobRefParam, profile_id: ProfileId
+) -> GuardedStreamResponse:
     """PyTorch: a Chrome trace, compressed with gzip. TensorFlow: an XPlane file."""
     name, trace = await _STORAGE.ask(lambda: here.profiles.trace(here.service.job(ref), profile_id))
-    headers = {"Content-Length": str(trace.size), "Content-Disposition": f'attachment; filename="{name}"'}
-    return GuardedStreamResponse(threads.DOWNLOADS.each(trace.chunks), media_type=BINARY, headers=headers)
+    headers = {
+        "Content-Length": str(trace.size),
+        "Content-Disposition": f'attachment; filename="{name}"',
+    }
+    return GuardedStreamResponse(
+        threads.DOWNLOADS.each(trace.chunks), media_type=BINARY, headers=headers
+    )

@@ -22,7 +22,14 @@ from orchestrator.core.spec.sections import NO_PASSWORD, GpuName
 from orchestrator.core.spec.value_types import NAME_RULE, Visible, make_spec_error
 
 router = APIRouter(tags=["projects"], route_class=threads.PooledRoute)
-ProjectNameParam = Annotated[str, Path(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63, description=f"The project's name: {NAME_RULE}.")]
+ProjectNameParam = Annotated[
+    str,
+    Path(
+        pattern=r"^[a-z0-9][a-z0-9._-]*$",
+        max_length=63,
+        description=f"The project's name: {NAME_RULE}.",
+    ),
+]
 GpuCount = Annotated[int, Field(ge=0, le=10**6)]
 
 
@@ -33,22 +40,56 @@ class ProjectRequest(BaseModel):
     quota: dict[GpuName, GpuCount] = Field(
         {},
         max_length=32,
-        description='Guaranteed GPUs, 0 to 1000000: a number, or up to 32 numbers by type, such as {"H100": 16, "any": 4}; null: no quota.',
+        description=(
+            "Guaranteed GPUs, 0 to 1000000: a number, or up to 32 numbers by type, such as "
+            '{"H100": 16, "any": 4}; null: no quota.'
+        ),
     )
-    limit: GpuCount | None = Field(None, description="The most GPUs at a time, including borrowed ones, 0 to 1000000; null: no limit.")
-    weight: float = Field(1, ge=0.001, le=1000, description="Its share of idle GPUs, relative to other projects, 0.001 to 1000.")
+    limit: GpuCount | None = Field(
+        None,
+        description=(
+            "The most GPUs at a time, including borrowed ones, 0 to 1000000; null: no limit."
+        ),
+    )
+    weight: float = Field(
+        1,
+        ge=0.001,
+        le=1000,
+        description="Its share of idle GPUs, relative to other projects, 0.001 to 1000.",
+    )
     paths: list[Annotated[str, StringConstraints(min_length=1, max_length=1000), Visible]] = Field(
-        [], max_length=100, description="Up to 100 absolute paths or URLs. Only its jobs may name them, and they may name no others."
+        [],
+        max_length=100,
+        description=(
+            "Up to 100 absolute paths or URLs. "
+            "Only its jobs may name them, and they may name no others."
+        ),
     )
-    unix_user: Annotated[str, StringConstraints(pattern=r"^[a-z_][a-z0-9_.-]*$", max_length=32)] | None = Field(
-        None, description="The Unix user that its jobs run as: up to 32 lowercase letters, digits and . _ -; null: automatic."
+    unix_user: (
+        Annotated[str, StringConstraints(pattern=r"^[a-z_][a-z0-9_.-]*$", max_length=32)] | None
+    ) = Field(
+        None,
+        description=(
+            "The Unix user that its jobs run as: up to 32 lowercase letters, digits and . _ -; "
+            "null: automatic."
+        ),
     )
     max_cost: float | None = Field(
-        None, gt=0, le=1e12, description="The most that its jobs may cost in a calendar month (UTC), above 0, up to 10^12; null: no limit."
+        None,
+        gt=0,
+        le=1e12,
+        description=(
+            "The most that its jobs may cost in a calendar month (UTC), above 0, up to 10^12; "
+            "null: no limit."
+        ),
     )
 
     @field_validator(
-        "quota", mode="before", json_schema_input_type=GpuCount | Annotated[dict[GpuName, GpuCount], Field(max_length=32)] | None
+        "quota",
+        mode="before",
+        json_schema_input_type=GpuCount
+        | Annotated[dict[GpuName, GpuCount], Field(max_length=32)]
+        | None,
     )
     @classmethod
     def _one_or_several(cls, value: object) -> object:
@@ -58,42 +99,74 @@ class ProjectRequest(BaseModel):
     @classmethod
     def _absolute(cls, paths: list[str]) -> list[str]:
         if not all(re.match(r"/|[a-z][a-z0-9]*://.", path) for path in paths):
-            raise make_spec_error("each must be an absolute path or a URL such as s3://bucket/folder")
+            raise make_spec_error(
+                "each must be an absolute path or a URL such as s3://bucket/folder"
+            )
         if any(map(has_url_secret, paths)):
             raise make_spec_error(NO_PASSWORD)
         return paths
 
     @property
     def changes(self) -> dict[str, Any]:
-        return {name: tuple(value) if name == "paths" else value for name, value in self if name in self.model_fields_set}
+        return {
+            name: tuple(value) if name == "paths" else value
+            for name, value in self
+            if name in self.model_fields_set
+        }
 
 
 @router.get("/projects", summary="List projects")
-def projects(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Project]:
+def projects(
+    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Project]:
     """By name. Every user sees all projects, because their quotas explain why jobs wait."""
     (found, following) = paginate(here.projects.all(), limit, cursor)
     warning = here.projects.describe_overbooking()
-    return Page[schemas.Project](items=[serialize_project(view, here.principal, warning) for view in found], next_cursor=following)
+    return Page[schemas.Project](
+        items=[serialize_project(view, here.principal, warning) for view in found],
+        next_cursor=following,
+    )
 
 
-@router.post("/projects/{name}", summary="Create or change a project", responses=error_responses(413), openapi_extra=body(ProjectRequest))
+@router.post(
+    "/projects/{name}",
+    summary="Create or change a project",
+    responses=error_responses(413),
+    openapi_extra=body(ProjectRequest),
+)
 def set_project(
-    here: ServerContext, name: ProjectNameParam, asked: Annotated[ProjectRequest, Depends(json_body(ProjectRequest, required=False))]
+    here: ServerContext,
+    name: ProjectNameParam,
+    asked: Annotated[ProjectRequest, Depends(json_body(ProjectRequest, required=False))],
 ) -> schemas.Project:
-    """A lower quota or limit stops no job by itself. GPUs beyond the quota count as borrowed from then on."""
+    """A lower quota or limit stops no job by itself.
+
+    GPUs beyond the quota count as borrowed from then on.
+    """
     if asked.max_cost is not None:
         here.costs.require_prices()
-    return serialize_project(here.projects.set(name, asked.changes), here.principal, here.projects.describe_overbooking())
+    return serialize_project(
+        here.projects.set(name, asked.changes), here.principal, here.projects.describe_overbooking()
+    )
 
 
-@router.delete("/projects/{name}", summary="Remove a project", status_code=204, responses=error_responses(404, 409))
+@router.delete(
+    "/projects/{name}",
+    summary="Remove a project",
+    status_code=204,
+    responses=error_responses(404, 409),
+)
 def remove_project(here: ServerContext, name: ProjectNameParam) -> None:
     """Returns 409 while it has jobs or members. Its targets are removed with it."""
     here.projects.remove(name)
 
 
 @router.get("/preemptions", summary="List who preempted whom")
-def preemptions(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Preemption]:
+def preemptions(
+    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Preemption]:
     """Newest first, including deleted jobs."""
     found, following = here.projects.preemptions(limit, cursor)
-    return Page[schemas.Preemption](items=[serialize_preemption(entry) for entry in found], next_cursor=following)
+    return Page[schemas.Preemption](
+        items=[serialize_preemption(entry) for entry in found], next_cursor=following
+    )

@@ -21,7 +21,9 @@ from orchestrator.core.notifications.receivers import MAX_URL, NotificationRecei
 from orchestrator.core.spec.value_types import NAME_RULE, make_spec_error
 
 router = APIRouter(tags=["notices"], route_class=threads.PooledRoute)
-ReceiverNameParam = Annotated[str, Path(min_length=1, max_length=63, description="The target's name, 1 to 63 characters.")]
+ReceiverNameParam = Annotated[
+    str, Path(min_length=1, max_length=63, description="The target's name, 1 to 63 characters.")
+]
 EVENTS = f"The events that it gets, up to 50 of {', '.join(NoticeEvent)}. Empty: all."
 
 
@@ -29,9 +31,18 @@ class TargetRequest(BaseModel):
     """A new target."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
-    name: Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63)] = Field(description=f"{NAME_RULE}.")
-    project: ProjectOrWildcard = Field(description=f"The project whose notices it gets: `*` for all, or {NAME_RULE}.")
-    url: str = Field(description=f"A webhook's URL, or Apprise's URL of a mailbox or chat, up to {MAX_URL} characters. It is a secret.")
+    name: Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63)] = (
+        Field(description=f"{NAME_RULE}.")
+    )
+    project: ProjectOrWildcard = Field(
+        description=f"The project whose notices it gets: `*` for all, or {NAME_RULE}."
+    )
+    url: str = Field(
+        description=(
+            f"A webhook's URL, or Apprise's URL of a mailbox or chat, up to {MAX_URL} characters. "
+            "It is a secret."
+        )
+    )
     events: list[NoticeEvent] = Field([], max_length=50, description=EVENTS)
 
     @field_validator("url", mode="before")
@@ -71,37 +82,76 @@ def _serialize_receiver(target: NotificationReceiver, waiting: int) -> schemas.T
 
 
 @router.get("/targets", summary="List the targets of notices")
-def targets(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Target]:
-    """By name, with when each last failed and why. The server's setting `webhook_url` appears as a target of that name."""
+def targets(
+    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Target]:
+    """By name, with when each last failed and why.
+
+    The server's setting `webhook_url` appears as a target of that name.
+    """
     (found, following) = paginate(here.targets.all(), limit, cursor)
     waiting = here.targets.waiting()
-    return Page[schemas.Target](items=[_serialize_receiver(target, waiting.get(target.id, 0)) for target in found], next_cursor=following)
+    return Page[schemas.Target](
+        items=[_serialize_receiver(target, waiting.get(target.id, 0)) for target in found],
+        next_cursor=following,
+    )
 
 
-@router.post("/targets", summary="Add a target", status_code=201, responses=error_responses(409, 413), openapi_extra=body(TargetRequest))
-def add_target(here: ServerContext, asked: Annotated[TargetRequest, Depends(json_body(TargetRequest))]) -> schemas.NewTarget:
+@router.post(
+    "/targets",
+    summary="Add a target",
+    status_code=201,
+    responses=error_responses(409, 413),
+    openapi_extra=body(TargetRequest),
+)
+def add_target(
+    here: ServerContext, asked: Annotated[TargetRequest, Depends(json_body(TargetRequest))]
+) -> schemas.NewTarget:
     """For a webhook, the answer has the signing secret. Returns 409 if the name is taken."""
     target, secret = here.targets.add(asked.name, asked.project, asked.url, asked.events)
     return {**_serialize_receiver(target, 0), "secret": secret}
 
 
-@router.post("/targets/{name}", summary="Change a target", responses=error_responses(404, 409, 413), openapi_extra=body(TargetChange))
+@router.post(
+    "/targets/{name}",
+    summary="Change a target",
+    responses=error_responses(404, 409, 413),
+    openapi_extra=body(TargetChange),
+)
 def change_target(
-    here: ServerContext, name: ReceiverNameParam, asked: Annotated[TargetChange, Depends(json_body(TargetChange))]
+    here: ServerContext,
+    name: ReceiverNameParam,
+    asked: Annotated[TargetChange, Depends(json_body(TargetChange))],
 ) -> schemas.Target:
-    """Notices that wait already are still sent. To change the URL or the project, remove the target and add it again."""
+    """Notices that wait already are still sent.
+
+    To change the URL or the project, remove the target and add it again.
+    """
     target = here.targets.change(name, asked.events)
     return _serialize_receiver(target, here.targets.waiting().get(target.id, 0))
 
 
-@router.post("/targets/{name}/test", summary="Send a test notice", responses=error_responses(404, 413), dependencies=[no_fields])
+@router.post(
+    "/targets/{name}/test",
+    summary="Send a test notice",
+    responses=error_responses(404, 413),
+    dependencies=[no_fields],
+)
 def test_target(here: ServerContext, name: ReceiverNameParam) -> schemas.TargetTest:
-    """Sends the event `Test` once, and waits up to 25 s for the receiver. Returns 200 even if that fails."""
+    """Sends the event `Test` once, and waits up to 25 s for the receiver.
+
+    Returns 200 even if that fails.
+    """
     result = here.targets.test(name)
     return schemas.TargetTest(sent=not result.error, error=result.error)
 
 
-@router.delete("/targets/{name}", summary="Remove a target", status_code=204, responses=error_responses(404, 409))
+@router.delete(
+    "/targets/{name}",
+    summary="Remove a target",
+    status_code=204,
+    responses=error_responses(404, 409),
+)
 def remove_target(here: ServerContext, name: ReceiverNameParam) -> None:
     """Also removes the notices that wait for it."""
     here.targets.remove(name)

@@ -12,13 +12,26 @@ from api.rest.dependencies import JobRefParam, ServerContext
 from keepstep import schemas
 from orchestrator.core.spec.experiments import MAX_MEMBERS
 
-router = APIRouter(prefix="/jobs/{ref}/report", tags=["jobs"], responses=error_responses(404, 409, 422), route_class=threads.PooledRoute)
+router = APIRouter(
+    prefix="/jobs/{ref}/report",
+    tags=["jobs"],
+    responses=error_responses(404, 409, 422),
+    route_class=threads.PooledRoute,
+)
 MemberLimitParam = Annotated[
-    int, Query(ge=1, le=MAX_MEMBERS, description=f"The most members of a sweep, the best first; 1 to {MAX_MEMBERS}.")
+    int,
+    Query(
+        ge=1,
+        le=MAX_MEMBERS,
+        description=f"The most members of a sweep, the best first; 1 to {MAX_MEMBERS}.",
+    ),
 ]
 
 
 @router.get("", summary="Get the report of a sweep or a study")
 def report(here: ServerContext, ref: JobRefParam, limit: MemberLimitParam = 100) -> schemas.Report:
-    """A sweep shows its results so far. A study has findings once it has ended. Returns 409 for other jobs."""
+    """A sweep shows its results so far.
+
+    A study has findings once it has ended. Returns 409 for other jobs.
+    """
     return here.reports.report(here.service.job(ref), limit)

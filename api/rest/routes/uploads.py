@@ -16,7 +16,13 @@ from api.http.request_limits import reserve_memory
 from api.http.timestamps import format_utc
 from api.rest.dependencies import CursorParam, LimitParam, ServerContext
 from keepstep import schemas
-from keepstep.client.transfer.upload_manifest import CHECKSUM, MAX_MANIFEST, PART_BYTES, SCHEME, UPLOAD_ID
+from keepstep.client.transfer.upload_manifest import (
+    CHECKSUM,
+    MAX_MANIFEST,
+    PART_BYTES,
+    SCHEME,
+    UPLOAD_ID,
+)
 from orchestrator.adapters.storage.uploads import UploadRecord
 from orchestrator.errors import NotFoundError
 from orchestrator.use_cases import UseCases
@@ -26,12 +32,24 @@ UploadId = Annotated[
     str,
     Path(
         pattern=f"^{UPLOAD_ID}$",
-        description="A name of 1 to 40 letters, digits, _ and -, then a dash and the first 16 hex digits of the manifest's SHA-256.",
+        description=(
+            "A name of 1 to 40 letters, digits, _ and -, then a dash and the first 16 hex digits "
+            "of the manifest's SHA-256."
+        ),
     ),
 ]
-ChecksumParam = Annotated[str, Path(pattern=f"^{CHECKSUM}$", description="The first 32 lowercase hex digits of the part's SHA-256.")]
+ChecksumParam = Annotated[
+    str,
+    Path(
+        pattern=f"^{CHECKSUM}$",
+        description="The first 32 lowercase hex digits of the part's SHA-256.",
+    ),
+]
 BYTES: dict[str, Any] = {
-    "requestBody": {"required": True, "content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
+    "requestBody": {
+        "required": True,
+        "content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}},
+    }
 }
 STORE_S = 240.0  # the client gives up after 300 s
 _PARTS = threads.RequestPool("upload-parts")
@@ -49,13 +67,22 @@ class PartOut(BaseModel):
     summary="Begin, continue or finish an upload",
     responses=error_responses(409, 413, 422),
     openapi_extra=BYTES,
-    description=f'The body is the manifest, JSON of at most {MAX_MANIFEST >> 20} MiB: `{{"files": {{PATH: BYTES}}, "part_bytes": N, '
-    f'"parts": [CHECKSUM]}}`. The parts are all files end to end, cut every N bytes; N is at most {PART_BYTES}. Send the `missing` parts, '
-    "then repeat this request. The upload is complete when none is missing. Parts that only other users have sent count as missing.",
+    description=(
+        f'The body is the manifest, JSON of at most {MAX_MANIFEST >> 20} MiB: `{{"files": {{PATH: '
+        f'BYTES}}, "part_bytes": N, "parts": [CHECKSUM]}}`. The parts are all files end to end, '
+        f"cut every N bytes; N is at most {PART_BYTES}. Send the `missing` parts, then repeat this "
+        "request. The upload is complete when none is missing. Parts that only other users have "
+        "sent count as missing."
+    ),
 )
-async def announce_upload(here: ServerContext, request: Request, upload_id: UploadId) -> schemas.UploadProgress:
+async def announce_upload(
+    here: ServerContext, request: Request, upload_id: UploadId
+) -> schemas.UploadProgress:
     sender = await _STORAGE.ask(here.ownership.unproven_sender, upload_id)
-    upload, missing = await _STORAGE.within(STORE_S, partial(_announce, here, upload_id, await _read_body(request, MAX_MANIFEST), sender))
+    upload, missing = await _STORAGE.within(
+        STORE_S,
+        partial(_announce, here, upload_id, await _read_body(request, MAX_MANIFEST), sender),
+    )
     await _STORAGE.ask(here.ownership.began if missing else here.ownership.sent, upload_id)
     if upload.complete:
         await _STORAGE.ask(here.references.reopen_upload, upload_id)
@@ -63,26 +90,47 @@ async def announce_upload(here: ServerContext, request: Request, upload_id: Uplo
 
 
 @router.put(
-    "/{upload_id}/parts/{checksum}", summary="Send a part of an upload", responses=error_responses(404, 409, 413, 422), openapi_extra=BYTES
+    "/{upload_id}/parts/{checksum}",
+    summary="Send a part of an upload",
+    responses=error_responses(404, 409, 413, 422),
+    openapi_extra=BYTES,
 )
-async def put_part(here: ServerContext, request: Request, upload_id: UploadId, checksum: ChecksumParam) -> PartOut:
+async def put_part(
+    here: ServerContext, request: Request, upload_id: UploadId, checksum: ChecksumParam
+) -> PartOut:
     """Stores the body if it has this checksum. Idempotent."""
     await _PARTS.ask(_require_own, here, upload_id)
     sender = await _PARTS.ask(here.ownership.unproven_sender, upload_id)
-    await _PARTS.within(STORE_S, partial(_store_part, here, upload_id, checksum, await _read_body(request, PART_BYTES), sender))
+    await _PARTS.within(
+        STORE_S,
+        partial(
+            _store_part, here, upload_id, checksum, await _read_body(request, PART_BYTES), sender
+        ),
+    )
     return PartOut(checksum=checksum)
 
 
 @router.get("", summary="List uploads")
-async def uploads(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Upload]:
+async def uploads(
+    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Upload]:
     """Newest first: your own, and those that jobs of your projects have used."""
     stored = await _STORAGE.ask(here.uploads.all)
     visible = await _STORAGE.ask(here.ownership.visible)
-    found, following = paginate([upload for upload in stored if visible is None or upload.id in visible], limit, cursor)
-    return Page[schemas.Upload](items=[_serialize_upload(upload) for upload in found], next_cursor=following)
+    found, following = paginate(
+        [upload for upload in stored if visible is None or upload.id in visible], limit, cursor
+    )
+    return Page[schemas.Upload](
+        items=[_serialize_upload(upload) for upload in found], next_cursor=following
+    )
 
 
-@router.delete("/{upload_id}", summary="Delete an upload", status_code=204, responses=error_responses(404, 409, 422))
+@router.delete(
+    "/{upload_id}",
+    summary="Delete an upload",
+    status_code=204,
+    responses=error_responses(404, 409, 422),
+)
 async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     """Returns 409 while an active job has it as an input."""
     await _STORAGE.ask(_require_own, here, upload_id)
@@ -93,20 +141,31 @@ async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     await _STORAGE.ask(here.ownership.forget, upload_id)
 
 
-def _announce(here: UseCases, upload_id: str, manifest: bytes, sender: str | None) -> tuple[UploadRecord, list[str]]:
-    progress = here.uploads.announce(upload_id, manifest, sender, partial(here.storage_quota.require_capacity, upload_id))
-    here.storage_quota.record_manifest(upload_id, len(manifest), here.uploads.count_stored_bytes(upload_id))
+def _announce(
+    here: UseCases, upload_id: str, manifest: bytes, sender: str | None
+) -> tuple[UploadRecord, list[str]]:
+    progress = here.uploads.announce(
+        upload_id, manifest, sender, partial(here.storage_quota.require_capacity, upload_id)
+    )
+    here.storage_quota.record_manifest(
+        upload_id, len(manifest), here.uploads.count_stored_bytes(upload_id)
+    )
     return progress
 
 
-def _store_part(here: UseCases, upload_id: str, checksum: str, data: bytes, sender: str | None) -> None:
+def _store_part(
+    here: UseCases, upload_id: str, checksum: str, data: bytes, sender: str | None
+) -> None:
     with here.storage_quota.adding(upload_id, len(data)):
         here.uploads.put_part(upload_id, checksum, data, sender)
 
 
 def _require_own(here: UseCases, upload_id: str) -> None:
     if not here.ownership.may_send(upload_id):
-        raise NotFoundError("upload_not_found", f"upload {upload_id} does not exist; `keepstep upload --list` shows yours")
+        raise NotFoundError(
+            "upload_not_found",
+            f"upload {upload_id} does not exist; `keepstep upload --list` shows yours",
+        )
 
 
 async def _read_body(request: Request, limit: int) -> bytes:

@@ -23,11 +23,25 @@ from orchestrator.core.spec.value_types import NAME_RULE, Visible
 router = APIRouter(tags=["users"], route_class=threads.PooledRoute)
 USER_RULE = "1 to 200 lowercase letters, digits and . _ + @ -, with a letter or digit first"
 UserName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._+@-]*$", max_length=200)]
-ProjectOrWildcard = Annotated[str, StringConstraints(pattern=r"^([a-z0-9][a-z0-9._-]*|\*)$", max_length=63)]
+ProjectOrWildcard = Annotated[
+    str, StringConstraints(pattern=r"^([a-z0-9][a-z0-9._-]*|\*)$", max_length=63)
+]
 RoleName = Literal["viewer", "submitter", "operator", "admin"]
-UserNameParam = Annotated[str, Path(min_length=1, max_length=200, description="The user's name, 1 to 200 characters.")]
-ExpiryDays = Annotated[float, Field(gt=0, le=3650, allow_inf_nan=False, description="Days until the token expires, above 0, up to 3650.")]
-PROJECTS = f"Up to 100 projects, each `*` for all, or {NAME_RULE}. KeepStep creates those that are new."
+UserNameParam = Annotated[
+    str, Path(min_length=1, max_length=200, description="The user's name, 1 to 200 characters.")
+]
+ExpiryDays = Annotated[
+    float,
+    Field(
+        gt=0,
+        le=3650,
+        allow_inf_nan=False,
+        description="Days until the token expires, above 0, up to 3650.",
+    ),
+]
+PROJECTS = (
+    f"Up to 100 projects, each `*` for all, or {NAME_RULE}. KeepStep creates those that are new."
+)
 
 
 class _AccountBody(BaseModel):
@@ -39,22 +53,33 @@ class UserRequest(_AccountBody):
 
     name: UserName = Field(description=f"{USER_RULE}. For single sign-on, use the email address.")
     role: RoleName = Field(description="viewer, submitter, operator or admin.")
-    projects: list[ProjectOrWildcard] = Field([], max_length=100, description=f"{PROJECTS} Default: `default`.")
+    projects: list[ProjectOrWildcard] = Field(
+        [], max_length=100, description=f"{PROJECTS} Default: `default`."
+    )
     days: ExpiryDays = 365
 
 
 class UserChange(_AccountBody):
     """What to change about a user."""
 
-    role: RoleName | None = Field(None, description="viewer, submitter, operator or admin. Default: no change.")
-    projects: list[ProjectOrWildcard] = Field([], max_length=100, description=f"{PROJECTS} They replace the old ones. Default: no change.")
+    role: RoleName | None = Field(
+        None, description="viewer, submitter, operator or admin. Default: no change."
+    )
+    projects: list[ProjectOrWildcard] = Field(
+        [], max_length=100, description=f"{PROJECTS} They replace the old ones. Default: no change."
+    )
 
 
 class TokenRequest(_AccountBody):
     """A new token."""
 
-    name: Annotated[str, Field(min_length=1, max_length=100), Visible] = Field(description="What it is for, 1 to 100 characters.")
-    user: UserName | None = Field(None, description=f"Its user: {USER_RULE}. Only an admin may name another one. Default: you.")
+    name: Annotated[str, Field(min_length=1, max_length=100), Visible] = Field(
+        description="What it is for, 1 to 100 characters."
+    )
+    user: UserName | None = Field(
+        None,
+        description=f"Its user: {USER_RULE}. Only an admin may name another one. Default: you.",
+    )
     days: ExpiryDays = 365
 
 
@@ -64,43 +89,81 @@ BODIES = (UserRequest, UserChange, TokenRequest)
 def require_token(request: Request) -> None:
     """Refuse a session, so that it cannot extend itself."""
     if sessions.get_csrf_value(request.scope):
-        raise HttpError(403, "token_required", "a session cannot create tokens or login links; send `Authorization: Bearer <token>`")
+        raise HttpError(
+            403,
+            "token_required",
+            "a session cannot create tokens or login links; send `Authorization: Bearer <token>`",
+        )
 
 
 @router.get("/me", summary="Get the user of this request")
 async def me(here: ServerContext) -> schemas.User:
     """The server's own token belongs to the user `admin`."""
     who = here.principal
-    return schemas.User(name=who.user, role=who.role.value, projects=sorted(who.projects) or [ALL_PROJECTS])
+    return schemas.User(
+        name=who.user, role=who.role.value, projects=sorted(who.projects) or [ALL_PROJECTS]
+    )
 
 
 @router.get("/users", summary="List users")
-def users(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.User]:
+def users(
+    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.User]:
     """By name, without the first admin."""
     found, following = paginate(here.users.all(), limit, cursor)
     return Page[schemas.User](items=[serialize_user(user) for user in found], next_cursor=following)
 
 
-@router.post("/users", summary="Add a user", status_code=201, responses=error_responses(409, 413), openapi_extra=body(UserRequest))
-def add_user(here: ServerContext, request: Request, asked: Annotated[UserRequest, Depends(json_body(UserRequest))]) -> schemas.NewUser:
+@router.post(
+    "/users",
+    summary="Add a user",
+    status_code=201,
+    responses=error_responses(409, 413),
+    openapi_extra=body(UserRequest),
+)
+def add_user(
+    here: ServerContext,
+    request: Request,
+    asked: Annotated[UserRequest, Depends(json_body(UserRequest))],
+) -> schemas.NewUser:
     """The answer has the user's first token. Returns 409 if the name is taken."""
     require_token(request)
-    user, token, secret = here.users.add(asked.name, UserRole(asked.role), asked.projects, asked.days)
+    user, token, secret = here.users.add(
+        asked.name, UserRole(asked.role), asked.projects, asked.days
+    )
     warning = here.projects.isolate_member(user)
-    return {**serialize_user(user), "warning": warning, "token": secret, "token_id": token.id, "expires_at": format_utc(token.expires_at)}
+    return {
+        **serialize_user(user),
+        "warning": warning,
+        "token": secret,
+        "token_id": token.id,
+        "expires_at": format_utc(token.expires_at),
+    }
 
 
-@router.post("/users/{name}", summary="Change a user", responses=error_responses(404, 413), openapi_extra=body(UserChange))
+@router.post(
+    "/users/{name}",
+    summary="Change a user",
+    responses=error_responses(404, 413),
+    openapi_extra=body(UserChange),
+)
 def change_user(
-    here: ServerContext, name: UserNameParam, asked: Annotated[UserChange, Depends(json_body(UserChange))]
+    here: ServerContext,
+    name: UserNameParam,
+    asked: Annotated[UserChange, Depends(json_body(UserChange))],
 ) -> schemas.ChangedUser:
-    """The change applies at once to all their tokens and sessions. A former admin loses the tokens that they created for others, and
-    a former operator or admin their targets."""
+    """The change applies at once to all their tokens and sessions.
+
+    A former admin loses the tokens that they created for others, and
+    a former operator or admin their targets.
+    """
     user = here.users.change(name, asked.role and UserRole(asked.role), asked.projects)
     return {**serialize_user(user), "warning": here.projects.isolate_member(user)}
 
 
-@router.delete("/users/{name}", summary="Remove a user", status_code=204, responses=error_responses(404))
+@router.delete(
+    "/users/{name}", summary="Remove a user", status_code=204, responses=error_responses(404)
+)
 def remove_user(here: ServerContext, name: UserNameParam) -> None:
     """Revokes all their tokens, and the tokens and targets that came from these.
     Their jobs go on, and their entries stay in the audit log."""
@@ -108,25 +171,45 @@ def remove_user(here: ServerContext, name: UserNameParam) -> None:
 
 
 @router.get("/tokens", summary="List tokens")
-def tokens(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Token]:
+def tokens(
+    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+) -> Page[schemas.Token]:
     """Your own, oldest first. An admin gets those of all users."""
     found, following = paginate(here.users.tokens(), limit, cursor)
-    return Page[schemas.Token](items=[serialize_token(token) for token in found], next_cursor=following)
+    return Page[schemas.Token](
+        items=[serialize_token(token) for token in found], next_cursor=following
+    )
 
 
 @router.post(
-    "/tokens", summary="Create a token", status_code=201, responses=error_responses(404, 409, 413), openapi_extra=body(TokenRequest)
+    "/tokens",
+    summary="Create a token",
+    status_code=201,
+    responses=error_responses(404, 409, 413),
+    openapi_extra=body(TokenRequest),
 )
-def add_token(here: ServerContext, request: Request, asked: Annotated[TokenRequest, Depends(json_body(TokenRequest))]) -> schemas.NewToken:
+def add_token(
+    here: ServerContext,
+    request: Request,
+    asked: Annotated[TokenRequest, Depends(json_body(TokenRequest))],
+) -> schemas.NewToken:
     """Unless you are an admin, the new token expires no later than the one that you send."""
     require_token(request)
     token, secret = here.users.add_token(asked.user, asked.name, asked.days)
     return {**serialize_token(token), "token": secret}
 
 
-@router.delete("/tokens/{token_id}", summary="Revoke a token", status_code=204, responses=error_responses(404))
+@router.delete(
+    "/tokens/{token_id}", summary="Revoke a token", status_code=204, responses=error_responses(404)
+)
 def revoke_token(
-    here: ServerContext, token_id: Annotated[str, Path(min_length=1, max_length=20, description="The token's id, 1 to 20 characters.")]
+    here: ServerContext,
+    token_id: Annotated[
+        str, Path(min_length=1, max_length=20, description="The token's id, 1 to 20 characters.")
+    ],
 ) -> None:
-    """The token ends at once, with all sessions, login links, tokens and targets that came from it. The audit log names the last two."""
+    """The token ends at once, with all sessions, login links, tokens and targets that came from it.
+
+    The audit log names the last two.
+    """
     here.users.revoke(token_id)

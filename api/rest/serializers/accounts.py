@@ -34,7 +34,9 @@ def serialize_project(view: ProjectView, principal: Principal, warning: str) -> 
         unix_user=project.unix_user,
         uid=project.uid,
         paths=list(project.paths) if principal.may(Permission.VIEW, project.name) else [],
-        max_cost=project.cost_limit.amount if project.cost_limit and principal.may(Permission.VIEW, project.name) else None,
+        max_cost=project.cost_limit.amount
+        if project.cost_limit and principal.may(Permission.VIEW, project.name)
+        else None,
         used=dict(view.used),
         borrowed=view.borrowed,
         running=view.running,
@@ -44,7 +46,9 @@ def serialize_project(view: ProjectView, principal: Principal, warning: str) -> 
 
 
 def serialize_preemption(entry: AuditRecord) -> schemas.Preemption:
-    return schemas.Preemption(at=format_utc(entry.at), job_id=entry.target, project=entry.project, message=entry.detail)
+    return schemas.Preemption(
+        at=format_utc(entry.at), job_id=entry.target, project=entry.project, message=entry.detail
+    )
 
 
 def serialize_audit_entry(entry: AuditRecord) -> schemas.AuditEntry:

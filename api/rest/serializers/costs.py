@@ -16,7 +16,10 @@ DIGITS = 4  # of seconds
 
 
 def serialize_totals(totals: LedgerTotals, currency: str | None) -> schemas.Totals:
-    buckets = {name: round(seconds, DIGITS) for name, seconds in _fill_missing_buckets(totals.seconds).items()}
+    buckets = {
+        name: round(seconds, DIGITS)
+        for name, seconds in _fill_missing_buckets(totals.seconds).items()
+    }
     cost = totals.cost() if currency else None
     waste = totals.largest_waste
     return schemas.Totals(
@@ -47,7 +50,10 @@ def serialize_ledger(ledger: JobLedger, currency: str | None) -> schemas.Ledger:
         "suspended_seconds": round(ledger.waits.suspended_s, DIGITS),
         "ettr": _goodput_with_queue(ledger),
         "verdict": _serialize_verdict(ledger.verdict),
-        "attempts": [_serialize_attempt(attempt, serialize_totals(totals, currency)) for attempt, totals in ledger.attempts],
+        "attempts": [
+            _serialize_attempt(attempt, serialize_totals(totals, currency))
+            for attempt, totals in ledger.attempts
+        ],
     }
 
 
@@ -56,8 +62,14 @@ def serialize_usage_group(group: UsageSubtotal, currency: str | None) -> schemas
 
 
 def serialize_idle_report(report: IdleGpuReport) -> schemas.IdleReport:
-    days: list[schemas.IdleDay] = [{**_serialize_idle(idle), "day": day} for day, idle in report.days.items()]
-    return {**_serialize_idle(report.total), "unknown_seconds": round(report.unknown_s, DIGITS), "days": days}
+    days: list[schemas.IdleDay] = [
+        {**_serialize_idle(idle), "day": day} for day, idle in report.days.items()
+    ]
+    return {
+        **_serialize_idle(report.total),
+        "unknown_seconds": round(report.unknown_s, DIGITS),
+        "days": days,
+    }
 
 
 def _goodput_with_queue(ledger: JobLedger) -> float | None:

@@ -14,7 +14,13 @@ from orchestrator.core.insights import job_warnings
 from orchestrator.core.insights.bottleneck import mean_step
 from orchestrator.core.insights.failure_advice import advise_after_failure
 from orchestrator.core.insights.recovery_advice import advise_on_recovery
-from orchestrator.core.insights.work_at_risk import WorkAtRisk, describe_copy, describe_cost, estimate_work_at_risk, find_copy_holder
+from orchestrator.core.insights.work_at_risk import (
+    WorkAtRisk,
+    describe_copy,
+    describe_cost,
+    estimate_work_at_risk,
+    find_copy_holder,
+)
 from orchestrator.core.ledger.cost_forecast import CostForecast, estimate_stop_time
 from orchestrator.core.lifecycle.lost_attempts import count_budget_use
 from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
@@ -29,7 +35,9 @@ from workers.contract.profiles import Profile
 from workers.policy.diagnosis.incidents import describe_doubt
 
 
-def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, forecast: CostForecast, now: float) -> schemas.Job:
+def serialize_job(
+    job: Job, warnings: Sequence[JobEvent], folder: str, forecast: CostForecast, now: float
+) -> schemas.Job:
     rank_loss, node_loss = map(_serialize_loss, estimate_work_at_risk(job) or (None, None))
     protection = describe_protection(job)
     suspended_at = job.suspended_at if job.state is JobState.SUSPENDED else None
@@ -55,7 +63,10 @@ def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, forecast:
         best_step=job.best_step,
         metrics={name: _serialize_number(value) for name, value in job.metrics.items()},
         restarts=job.restarts,
-        budgets={kind.value: schemas.Budget(used=used, limit=limit) for kind, (used, limit) in count_budget_use(job, now).items()},
+        budgets={
+            kind.value: schemas.Budget(used=used, limit=limit)
+            for kind, (used, limit) in count_budget_use(job, now).items()
+        },
         world_size=job.spec.resources.world_size,
         created_at=format_utc(job.created_at),
         started_at=format_optional_utc(job.started_at),
@@ -66,7 +77,9 @@ def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, forecast:
         origin=_serialize_origin(job.origin),
         folder=folder,
         steps_per_second=steps_per_second(job),
-        warnings=[serialize_event(warning) for warning in job_warnings.select_job_warnings(job, warnings)],
+        warnings=[
+            serialize_event(warning) for warning in job_warnings.select_job_warnings(job, warnings)
+        ],
         unreachable_since=format_optional_utc(job.unreachable_since),
         checkpoint_progress=_serialize_progress(job),
         rank_loss=rank_loss,
@@ -89,12 +102,23 @@ def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, forecast:
 
 def describe_protection(job: Job) -> dict[str, Any]:
     report = job.protection.report
-    level, reason, remedy = (report.level.value, report.reason, report.remedy or None) if report else (None, None, None)
-    return {"protection": level, "protection_reason": reason, "protection_cost": describe_cost(job), "protection_remedy": remedy}
+    level, reason, remedy = (
+        (report.level.value, report.reason, report.remedy or None) if report else (None, None, None)
+    )
+    return {
+        "protection": level,
+        "protection_reason": reason,
+        "protection_cost": describe_cost(job),
+        "protection_remedy": remedy,
+    }
 
 
 def serialize_plan(
-    place: JobPlacement | WaitExplanation, origin: Origin | None, caveat: str, chosen: dict[str, Any], warnings: list[str]
+    place: JobPlacement | WaitExplanation,
+    origin: Origin | None,
+    caveat: str,
+    chosen: dict[str, Any],
+    warnings: list[str],
 ) -> schemas.Plan:
     if isinstance(place, WaitExplanation):
         return schemas.Plan(
@@ -176,7 +200,11 @@ def serialize_rank(rank: RankReport) -> schemas.Rank:
         shares=_serialize_shares(rank.recent_times),
         started_at=format_optional_utc(rank.started_at),
         ended_at=format_optional_utc(rank.ended_at),
-        error=None if rank.error is None else {name: getattr(rank.error, name) for name in ("type", "message", "traceback", "place")},
+        error=None
+        if rank.error is None
+        else {
+            name: getattr(rank.error, name) for name in ("type", "message", "traceback", "place")
+        },
     )
 
 
@@ -191,7 +219,9 @@ def serialize_incident(incident: Incident, warnings: Sequence[JobEvent]) -> sche
         "class": incident.kind.value,
         "action": incident.action,
         "warnings": [serialize_event(warning) for warning in doubts],
-        "message": "; ".join(filter(None, (incident.message, describe_doubt(warning.reason for warning in doubts)))),
+        "message": "; ".join(
+            filter(None, (incident.message, describe_doubt(warning.reason for warning in doubts)))
+        ),
         "blamed_rank": incident.blamed_rank,
         "blamed_node": incident.blamed_node,
         "blamed_node_name": incident.blamed_node_name,
@@ -250,14 +280,23 @@ def serialize_profile(profile: Profile) -> schemas.Profile:
 
 def _serialize_cost_stop(forecast: CostForecast) -> schemas.CostStop | None:
     stop = forecast.stop
-    return None if stop is None else schemas.CostStop(step=stop.step, needed_cost=forecast.cost, message=stop.message)
+    return (
+        None
+        if stop is None
+        else schemas.CostStop(step=stop.step, needed_cost=forecast.cost, message=stop.message)
+    )
 
 
 def _serialize_members(state: ExperimentState | None) -> schemas.Members | None:
     if state is None:
         return None
     states = {each.value: count for each, count in state.counts.items()}
-    return schemas.Members(total=state.total, started=state.started, states=states, best=state.best.job_id if state.best else None)
+    return schemas.Members(
+        total=state.total,
+        started=state.started,
+        states=states,
+        best=state.best.job_id if state.best else None,
+    )
 
 
 def _serialize_number(value: float) -> float | str:
@@ -265,23 +304,37 @@ def _serialize_number(value: float) -> float | str:
 
 
 def _serialize_origin(origin: Origin | None) -> schemas.Origin | None:
-    return None if origin is None else schemas.Origin(job_id=origin.job_id, step=origin.step, url=origin.url)
+    return (
+        None
+        if origin is None
+        else schemas.Origin(job_id=origin.job_id, step=origin.step, url=origin.url)
+    )
 
 
 def _serialize_nodes(places: Iterable[NodePlace]) -> list[schemas.NodeRef]:
-    return [schemas.NodeRef(index=place.index, node_id=place.node_id, name=place.label) for place in places]
+    return [
+        schemas.NodeRef(index=place.index, node_id=place.node_id, name=place.label)
+        for place in places
+    ]
 
 
 def _serialize_progress(job: Job) -> schemas.CheckpointProgress | None:
     if job.saving is None or job.state not in (JobState.RUNNING, JobState.RECOVERING):
         return None
-    return schemas.CheckpointProgress(step=job.saving.step, bytes=job.saving.bytes, total_bytes=job.saving.total_bytes)
+    return schemas.CheckpointProgress(
+        step=job.saving.step, bytes=job.saving.bytes, total_bytes=job.saving.total_bytes
+    )
 
 
 def _serialize_loss(loss: WorkAtRisk | None) -> schemas.Loss | None:
     if loss is None:
         return None
-    return schemas.Loss(steps=loss.steps, seconds=loss.seconds, source=loss.source.value, shares_machine=loss.shares_machine)
+    return schemas.Loss(
+        steps=loss.steps,
+        seconds=loss.seconds,
+        source=loss.source.value,
+        shares_machine=loss.shares_machine,
+    )
 
 
 def _serialize_shares(times: StepTimes | None) -> schemas.StepShares | None:

@@ -16,7 +16,9 @@ HISTORY = 100  # events in an answer
 _USAGE = TypeAdapter(Usage)
 
 
-def serialize_node(view: NodeView, usage: Usage | None, history: Sequence[NodeEventRecord] | None = None) -> schemas.Node:
+def serialize_node(
+    view: NodeView, usage: Usage | None, history: Sequence[NodeEventRecord] | None = None
+) -> schemas.Node:
     record = view.record
     node = view.record.seen
     advice = view.advice
@@ -43,7 +45,9 @@ def serialize_node(view: NodeView, usage: Usage | None, history: Sequence[NodeEv
         next_step=advice.next_step,
         remedy=advice.remedy,
         jobs=list(view.jobs),
-        conditions=[_serialize_condition(c, by_server=c in record.found) for c in record.conditions],
+        conditions=[
+            _serialize_condition(c, by_server=c in record.found) for c in record.conditions
+        ],
         unavailable_checks=list(record.unavailable_checks),
         pending_check=record.pending_check.level.value if record.pending_check else None,
         last_check=_serialize_check(record.last_check) if record.last_check else None,
@@ -52,8 +56,13 @@ def serialize_node(view: NodeView, usage: Usage | None, history: Sequence[NodeEv
     )
 
 
-def serialize_cluster(alarms: Sequence[tuple[str, str, float]], history: Sequence[NodeEventRecord]) -> schemas.Cluster:
-    raised = [schemas.Alarm(reason=reason, message=message, since=format_utc(since)) for reason, message, since in alarms]
+def serialize_cluster(
+    alarms: Sequence[tuple[str, str, float]], history: Sequence[NodeEventRecord]
+) -> schemas.Cluster:
+    raised = [
+        schemas.Alarm(reason=reason, message=message, since=format_utc(since))
+        for reason, message, since in alarms
+    ]
     return schemas.Cluster(alarms=raised, history=_serialize_events(history))
 
 
@@ -75,14 +84,32 @@ def _serialize_condition(found: Condition, by_server: bool) -> schemas.Condition
 
 
 def _serialize_check(check: FinishedCheck) -> schemas.Check:
-    results = [schemas.CheckResult(name=r.name, status=r.status.value, message=r.message, seconds=r.seconds) for r in check.results]
-    return schemas.Check(level=check.level.value, status=check.status.value, at=format_utc(check.at), results=results)
+    results = [
+        schemas.CheckResult(
+            name=r.name, status=r.status.value, message=r.message, seconds=r.seconds
+        )
+        for r in check.results
+    ]
+    return schemas.Check(
+        level=check.level.value, status=check.status.value, at=format_utc(check.at), results=results
+    )
 
 
 def _serialize_events(history: Sequence[NodeEventRecord]) -> list[schemas.NodeEvent]:
-    return [schemas.NodeEvent(at=format_utc(event.at), reason=event.reason, message=event.message, actor=event.actor) for event in history]
+    return [
+        schemas.NodeEvent(
+            at=format_utc(event.at), reason=event.reason, message=event.message, actor=event.actor
+        )
+        for event in history
+    ]
 
 
 def _serialize_cordon(cordon: NodeCordon) -> schemas.Cordon:
     deadline = format_optional_utc(cordon.deadline)
-    return schemas.Cordon(wish=cordon.wish.value, owner=cordon.owner, reason=cordon.reason, at=format_utc(cordon.at), deadline=deadline)
+    return schemas.Cordon(
+        wish=cordon.wish.value,
+        owner=cordon.owner,
+        reason=cordon.reason,
+        at=format_utc(cordon.at),
+        deadline=deadline,
+    )

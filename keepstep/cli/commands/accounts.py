@@ -22,38 +22,79 @@ if TYPE_CHECKING:
     from keepstep.schemas import ChangedUser, User
 
 REMOTE_HTTP = re.compile(r"http://(?!(localhost|127[\d.]+|\[::1\])([:/]|$))", re.IGNORECASE)
-user = typer.Typer(help="Add, change and remove users. Only for admins.", no_args_is_help=True, rich_markup_mode=None)
-token = typer.Typer(help="Create, list and revoke tokens.", no_args_is_help=True, rich_markup_mode=None)
-UserArgument = Annotated[str, typer.Argument(metavar="NAME", help="The user's name. For single sign-on, use the email address.")]
-ProjectsOption = Annotated[list[str] | None, typer.Option("--project", help="A project of the user, or '*' for all. Repeat it for more.")]
+user = typer.Typer(
+    help="Add, change and remove users. Only for admins.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+token = typer.Typer(
+    help="Create, list and revoke tokens.", no_args_is_help=True, rich_markup_mode=None
+)
+UserArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="NAME", help="The user's name. For single sign-on, use the email address."
+    ),
+]
+ProjectsOption = Annotated[
+    list[str] | None,
+    typer.Option("--project", help="A project of the user, or '*' for all. Repeat it for more."),
+]
 DaysOption = Annotated[float, typer.Option(help="Days until the token expires.")]
 ROLES = "viewer, submitter, operator or admin."
 AUDIT_ROWS = 50  # in a table
 
 
 def login(
-    server: Annotated[str | None, typer.Argument(metavar="URL", help="The server's address. Default: KEEPSTEP_SERVER.")] = None,
-    secret: Annotated[str | None, typer.Option("--token", help="Default: ask for it, or read it from standard input.")] = None,
+    server: Annotated[
+        str | None,
+        typer.Argument(metavar="URL", help="The server's address. Default: KEEPSTEP_SERVER."),
+    ] = None,
+    secret: Annotated[
+        str | None,
+        typer.Option("--token", help="Default: ask for it, or read it from standard input."),
+    ] = None,
     certificate: Annotated[
-        Path | None, typer.Option(exists=True, dir_okay=False, help="Trust only this certificate, such as server.crt. Keep the file.")
+        Path | None,
+        typer.Option(
+            exists=True,
+            dir_okay=False,
+            help="Trust only this certificate, such as server.crt. Keep the file.",
+        ),
     ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Check a server's address and your token, and store both for later commands.
 
-    They go into login.json in the state folder, which only you can read. KEEPSTEP_SERVER and KEEPSTEP_TOKEN still override them.
+    They go into login.json in the state folder, which only you can read. KEEPSTEP_SERVER and
+    KEEPSTEP_TOKEN still override them.
     """
     address = (server or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/")
     if not address:
         raise BadInput("URL: is missing; run `keepstep login https://your-server`")
     if server and "://" not in address:
-        raise BadInput(f"URL: must start with https:// or http://; try `keepstep login https://{address}`")
+        raise BadInput(
+            f"URL: must start with https:// or http://; try `keepstep login https://{address}`"
+        )
     if REMOTE_HTTP.match(address) and not as_json:
-        show.print_remark("warning: with http://, your token crosses the network in clear. Ask your admin for an https:// address")
-    secret = (secret or (typer.prompt("Token", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline())).strip()
+        show.print_remark(
+            "warning: with http://, your token crosses the network in clear. "
+            "Ask your admin for an https:// address"
+        )
+    secret = (
+        secret
+        or (
+            typer.prompt("Token", hide_input=True, err=True)
+            if sys.stdin.isatty()
+            else sys.stdin.readline()
+        )
+    ).strip()
     if not secret or not secret.isascii() or not secret.isprintable():
-        raise BadInput("token: is missing or has invalid characters; paste the whole token that your admin gave you")
+        raise BadInput(
+            "token: is missing or has invalid characters; "
+            "paste the whole token that your admin gave you"
+        )
     known = discovery.find_server(state_dir, address, secret)
     pinned = str(certificate.absolute()) if certificate else known.certificate
     with closing(HttpTransport(address, secret, pinned)) as transport:
@@ -72,7 +113,10 @@ def logout(as_json: AsJson = False, state_dir: StateDir = None) -> None:
 
 
 def _describe_user(found: User) -> str:
-    return f"{found['name']}, with the role {found['role']} in {', '.join(found['projects']).replace('*', 'all projects')}"
+    return (
+        f"{found['name']}, with the role {found['role']} in "
+        f"{', '.join(found['projects']).replace('*', 'all projects')}"
+    )
 
 
 def _show_warning(changed: ChangedUser) -> None:
@@ -98,18 +142,31 @@ def add_user(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Add a user and print their first token, this one time. Without --project, they are in the project `default`."""
+    """Add a user and print their first token, this one time. Without --project, they are in the
+    project `default`.
+    """
     client = connect(state_dir, reason)
     new = set(projects or ()) - {"*", *(project["name"] for project in client.projects())}
     added = client.add_user(name, role, projects or (), days)
     for project in sorted(new):
-        show.print_remark(f"project {project} is new, and has no quota yet; see `keepstep project set`")
+        show.print_remark(
+            f"project {project} is new, and has no quota yet; see `keepstep project set`"
+        )
     _show_warning(added)
     if as_json:
         show.print_json(added)
         return
-    show.print_facts([("user", _describe_user(added)), ("token", added["token"]), ("expires", show.format_time(added["expires_at"]))])
-    show.print_remark(f"KeepStep cannot show this token again. The user enters it after `keepstep login {client.address}`")
+    show.print_facts(
+        [
+            ("user", _describe_user(added)),
+            ("token", added["token"]),
+            ("expires", show.format_time(added["expires_at"])),
+        ]
+    )
+    show.print_remark(
+        "KeepStep cannot show this token again. "
+        f"The user enters it after `keepstep login {client.address}`"
+    )
 
 
 @user.command("list")
@@ -119,7 +176,10 @@ def list_users(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     if as_json:
         show.print_json_items(users)
     else:
-        show.print_table(["NAME", "ROLE", "PROJECTS"], [[u["name"], u["role"], ", ".join(u["projects"])] for u in users])
+        show.print_table(
+            ["NAME", "ROLE", "PROJECTS"],
+            [[u["name"], u["role"], ", ".join(u["projects"])] for u in users],
+        )
 
 
 @user.command("set")
@@ -141,27 +201,46 @@ def set_user(
 
 
 @user.command("remove")
-def remove_user(name: UserArgument, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Remove a user, with their tokens and all tokens and targets that came from these. Their jobs go on."""
+def remove_user(
+    name: UserArgument,
+    reason: ReasonOption = "",
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Remove a user, with their tokens and all tokens and targets that came from these. Their jobs
+    go on.
+    """
     connect(state_dir, reason).remove_user(name)
     _print_result(f"User {name} is removed.", as_json)
 
 
 @token.command("add")
 def add_token(
-    name: Annotated[str, typer.Argument(help="What the token is for, such as laptop or ci.")] = "unnamed",
-    owner: Annotated[str | None, typer.Option("--user", help="For admins: whose token it is. Default: yours.")] = None,
+    name: Annotated[
+        str, typer.Argument(help="What the token is for, such as laptop or ci.")
+    ] = "unnamed",
+    owner: Annotated[
+        str | None, typer.Option("--user", help="For admins: whose token it is. Default: yours.")
+    ] = None,
     days: DaysOption = 365,
     reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Create a token and print it, this one time. Unless you are an admin, it expires no later than the one that you use now."""
+    """Create a token and print it, this one time. Unless you are an admin, it expires no later than
+    the one that you use now.
+    """
     added = connect(state_dir, reason).add_token(name, owner, days)
     if as_json:
         show.print_json(added)
     else:
-        show.print_facts([("id", added["id"]), ("token", added["token"]), ("expires", show.format_time(added["expires_at"]))])
+        show.print_facts(
+            [
+                ("id", added["id"]),
+                ("token", added["token"]),
+                ("expires", show.format_time(added["expires_at"])),
+            ]
+        )
 
 
 @token.command("list")
@@ -171,7 +250,16 @@ def list_tokens(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     if as_json:
         show.print_json_items(tokens)
     else:
-        rows = [[t["id"], t["user"], t["name"], show.format_time(t["last_used_at"]), show.format_time(t["expires_at"])] for t in tokens]
+        rows = [
+            [
+                t["id"],
+                t["user"],
+                t["name"],
+                show.format_time(t["last_used_at"]),
+                show.format_time(t["expires_at"]),
+            ]
+            for t in tokens
+        ]
         show.print_table(["ID", "USER", "NAME", "LAST USED", "EXPIRES"], rows)
 
 
@@ -184,16 +272,27 @@ def revoke_token(
 ) -> None:
     """End a token at once, with all sessions, tokens and targets that came from it."""
     connect(state_dir, reason).revoke_token(token_id)
-    _print_result(f"Token {token_id} is revoked, with all tokens and targets that came from it.", as_json)
+    _print_result(
+        f"Token {token_id} is revoked, with all tokens and targets that came from it.", as_json
+    )
 
 
 def audit(
     who: Annotated[str | None, typer.Option("--user", help="Only changes by this user.")] = None,
-    action: Annotated[str | None, typer.Option(help="Only this action, such as JobExec or LoginFailed.")] = None,
-    target: Annotated[str | None, typer.Option(help="Only changes to this job id, node, user or project.")] = None,
+    action: Annotated[
+        str | None, typer.Option(help="Only this action, such as JobExec or LoginFailed.")
+    ] = None,
+    target: Annotated[
+        str | None, typer.Option(help="Only changes to this job id, node, user or project.")
+    ] = None,
     project: Annotated[str | None, typer.Option(help="Only changes in this project.")] = None,
-    since: Annotated[str | None, typer.Option("--from", help="Only from this date or full hour on, in UTC.")] = None,
-    limit: Annotated[int | None, typer.Option(min=1, help=f"At most this many. Default: {AUDIT_ROWS} in a table, else all.")] = None,
+    since: Annotated[
+        str | None, typer.Option("--from", help="Only from this date or full hour on, in UTC.")
+    ] = None,
+    limit: Annotated[
+        int | None,
+        typer.Option(min=1, help=f"At most this many. Default: {AUDIT_ROWS} in a table, else all."),
+    ] = None,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV.")] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -204,8 +303,35 @@ def audit(
     if as_json:
         show.print_json_items(entries)
     elif as_csv:
-        columns = ["id", "at", "user", "action", "target", "project", "reason", "detail", "address", "token_id", "status"]
+        columns = [
+            "id",
+            "at",
+            "user",
+            "action",
+            "target",
+            "project",
+            "reason",
+            "detail",
+            "address",
+            "token_id",
+            "status",
+        ]
         show.print_csv(columns, ([dict(entry)[name] for name in columns] for entry in entries))
     else:
-        rows = [[show.format_time(e["at"]), e["user"], e["action"], e["target"], e["status"], e["reason"], e["detail"]] for e in entries]
-        show.print_table(["AT", "USER", "ACTION", "TARGET", "STATUS", "REASON", "DETAIL"], rows, cut=("REASON", "DETAIL"))
+        rows = [
+            [
+                show.format_time(e["at"]),
+                e["user"],
+                e["action"],
+                e["target"],
+                e["status"],
+                e["reason"],
+                e["detail"],
+            ]
+            for e in entries
+        ]
+        show.print_table(
+            ["AT", "USER", "ACTION", "TARGET", "STATUS", "REASON", "DETAIL"],
+            rows,
+            cut=("REASON", "DETAIL"),
+        )

@@ -20,7 +20,10 @@ DESKTOP = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
 
 
 def open_pages(
-    job: Annotated[str | None, typer.Argument(metavar="[JOB]", help="Job id or name. Default: the list of jobs.")] = None,
+    job: Annotated[
+        str | None,
+        typer.Argument(metavar="[JOB]", help="Job id or name. Default: the list of jobs."),
+    ] = None,
     browser: Annotated[bool, typer.Option(help="Start a browser, or only print the link.")] = True,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -42,8 +45,16 @@ def open_pages(
 
 
 def _start_browser(link: str) -> None:
-    """Pass the link in a private file. Other users could read it in the browser's command line and use it first."""
+    """Pass the link in a private file.
+
+    Other users could read it in the browser's command line and use it first.
+    """
     path = user_cache_path("keepstep", ensure_exists=True) / "open.html"
-    with open(path, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-        file.write(f'<!doctype html><title>KeepStep</title><meta http-equiv="refresh" content="0; url={html.escape(link)}">')
+    with open(
+        path, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)
+    ) as file:
+        file.write(
+            "<!doctype html><title>KeepStep</title>"
+            f'<meta http-equiv="refresh" content="0; url={html.escape(link)}">'
+        )
     webbrowser.open(path.as_uri())

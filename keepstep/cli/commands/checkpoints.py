@@ -25,7 +25,11 @@ VERBS = ("verify", "pin", "unpin", "download")
 
 def checkpoints(
     words: Annotated[
-        list[str], typer.Argument(metavar="[verify|pin|unpin|download|export] JOB [STEP]", help="JOB alone lists its checkpoints.")
+        list[str],
+        typer.Argument(
+            metavar="[verify|pin|unpin|download|export] JOB [STEP]",
+            help="JOB alone lists its checkpoints.",
+        ),
     ],
     output: Annotated[
         str | None,
@@ -33,15 +37,31 @@ def checkpoints(
             "-o",
             "--output",
             metavar="PATH",
-            help="File or folder to write. For a download, `-` is stdout, and the default is JOB-step-STEP.tar.",
+            help=(
+                "File or folder to write. For a download, `-` is stdout, "
+                "and the default is JOB-step-STEP.tar."
+            ),
         ),
     ] = None,
-    part: Annotated[str, typer.Option(help="The part to export, by its name in `run.restore`.")] = "model",
+    part: Annotated[
+        str, typer.Option(help="The part to export, by its name in `run.restore`.")
+    ] = "model",
     format: Annotated[
-        str, typer.Option(metavar="safetensors|dcp|peft", help="Format of the export. dcp needs PyTorch. peft is a LoRA adapter.")
+        str,
+        typer.Option(
+            metavar="safetensors|dcp|peft",
+            help="Format of the export. dcp needs PyTorch. peft is a LoRA adapter.",
+        ),
     ] = "safetensors",
-    stage: Annotated[int | None, typer.Option(help="The stage to export, from 1. Default: the one that saved the checkpoint.")] = None,
-    rank: Annotated[int | None, typer.Option(help="Export the values that are not sharded only from this rank.")] = None,
+    stage: Annotated[
+        int | None,
+        typer.Option(
+            help="The stage to export, from 1. Default: the one that saved the checkpoint."
+        ),
+    ] = None,
+    rank: Annotated[
+        int | None, typer.Option(help="Export the values that are not sharded only from this rank.")
+    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -49,16 +69,20 @@ def checkpoints(
 
     STEP is a number, or `latest` for the newest intact checkpoint.
 
-    A pinned checkpoint is kept until you unpin it. `verify` exits with code 0 if the checkpoint is intact, and 1 if it is damaged.
+    A pinned checkpoint is kept until you unpin it. `verify` exits with code 0 if the checkpoint is
+    intact, and 1 if it is damaged.
 
-    `export` writes one part under its own names, with shards joined. Without STEP, it takes the newest intact checkpoint. Instead of JOB,
-    it also accepts a downloaded tar or a checkpoint's folder.
+    `export` writes one part under its own names, with shards joined. Without STEP, it takes the
+    newest intact checkpoint. Instead of JOB, it also accepts a downloaded tar or a checkpoint's
+    folder.
     """
     if words[0] == "export" and len(words) > 1:
         _export(words[1:], output, (part, format, stage, rank), as_json, state_dir)
         return
     if (part, format, stage, rank) != ("model", "safetensors", None, None):
-        raise BadInput("--part, --format, --stage and --rank work only with `keepstep checkpoints export JOB`")
+        raise BadInput(
+            "--part, --format, --stage and --rank work only with `keepstep checkpoints export JOB`"
+        )
     client = connect(state_dir)
     if len(words) == 1:
         _list(client, words[0], as_json)
@@ -67,7 +91,11 @@ def checkpoints(
     if verb == "download":
         _download(client, job, step, None if output is None else Path(output), as_json)
         return
-    found = {"verify": client.verify_checkpoint, "pin": client.pin_checkpoint, "unpin": client.unpin_checkpoint}[verb](job, step)
+    found = {
+        "verify": client.verify_checkpoint,
+        "pin": client.pin_checkpoint,
+        "unpin": client.unpin_checkpoint,
+    }[verb](job, step)
     if as_json:
         show.print_json(found)
     else:
@@ -78,7 +106,10 @@ def checkpoints(
 
 def _parse_arguments(words: list[str]) -> tuple[str, str, CheckpointStep]:
     if len(words) != 3 or words[0] not in VERBS:
-        raise BadInput(f"write JOB to list its checkpoints, or one of {', '.join(VERBS)}, followed by JOB and STEP, or export JOB [STEP]")
+        raise BadInput(
+            f"write JOB to list its checkpoints, or one of {', '.join(VERBS)}, "
+            "followed by JOB and STEP, or export JOB [STEP]"
+        )
     return words[0], words[1], parse_step(*words[1:])
 
 
@@ -87,7 +118,10 @@ def parse_step(job: str, word: str) -> CheckpointStep:
     if word == "latest":
         return "latest"
     if not word.isdecimal():
-        raise BadInput(f"STEP must be a whole number or `latest`, not {word!r}; `keepstep checkpoints {job}` lists the steps")
+        raise BadInput(
+            f"STEP must be a whole number or `latest`, not {word!r}; "
+            f"`keepstep checkpoints {job}` lists the steps"
+        )
     return int(word)
 
 
@@ -98,7 +132,16 @@ def _list(client: Client, job: str, as_json: bool) -> None:
         return
     show.print_table(
         ["STEP", "SIZE", "COMMITTED", "STATE", "URL"],
-        [[c["step"], format_bytes(c["bytes"]), show.format_time(c["committed_at"]), _describe_state(c), c["url"]] for c in items],
+        [
+            [
+                c["step"],
+                format_bytes(c["bytes"]),
+                show.format_time(c["committed_at"]),
+                _describe_state(c),
+                c["url"],
+            ]
+            for c in items
+        ],
     )
 
 
@@ -109,16 +152,23 @@ def _describe_state(checkpoint: Checkpoint) -> str:
 def _describe_condition(checkpoint: Checkpoint) -> str:
     if checkpoint["problem"]:
         return f"damaged: {checkpoint['problem']}"
-    read = "not verified yet" if checkpoint["verified_at"] is None else f"verified {show.format_time(checkpoint['verified_at'])}"
+    read = (
+        "not verified yet"
+        if checkpoint["verified_at"] is None
+        else f"verified {show.format_time(checkpoint['verified_at'])}"
+    )
     if checkpoint["ruined"]:
         return f"{read}, ruined by NaN or rolled back"
     return read if checkpoint["finite"] else f"{read}, with NaN or infinite metrics"
 
 
-def _download(client: Client, job: str, step: CheckpointStep, output: Path | None, as_json: bool) -> None:
+def _download(
+    client: Client, job: str, step: CheckpointStep, output: Path | None, as_json: bool
+) -> None:
     if step == "latest" and (listed := client.checkpoints(job)) and listed[0]["ruined"]:
         show.print_remark(
-            f"step {listed[0]['step']} is ruined by NaN or rolled back, so `latest` skips it. To get it anyway, name its step"
+            f"step {listed[0]['step']} is ruined by NaN or rolled back, so `latest` skips it. "
+            "To get it anyway, name its step"
         )
     if output == Path("-"):
         client.read_checkpoint(job, step, sys.stdout.buffer)
@@ -132,13 +182,20 @@ def _download(client: Client, job: str, step: CheckpointStep, output: Path | Non
 
 
 def _export(
-    words: list[str], output: str | None, options: tuple[str, str, int | None, int | None], as_json: bool, state_dir: Path | None
+    words: list[str],
+    output: str | None,
+    options: tuple[str, str, int | None, int | None],
+    as_json: bool,
+    state_dir: Path | None,
 ) -> None:
     from keepstep.client.checkpoint_export import ExportOptions, export_file, export_job
     from keepstep.snapshot.formats.checkpoint_format import MANIFEST
 
     if len(words) > 2 or not output or output == "-":
-        raise BadInput("write `keepstep checkpoints export JOB [STEP] -o PATH`, where PATH is a file or a folder")
+        raise BadInput(
+            "write `keepstep checkpoints export JOB [STEP] -o PATH`, "
+            "where PATH is a file or a folder"
+        )
     source = words[0]
     target = Path(output)
     choice = ExportOptions(*options)
@@ -149,11 +206,16 @@ def _export(
     if not is_job and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
         done = export_file(Path(source), target, choice)
     else:
-        done = export_job(connect(state_dir), source, parse_step(*words) if words[1:] else None, target, choice)
+        done = export_job(
+            connect(state_dir), source, parse_step(*words) if words[1:] else None, target, choice
+        )
     if as_json:
         show.print_json(done)
         return
     for warning in done["warnings"]:
         show.print_remark(f"warning: {warning}")
     stage = f", stage {done['stage']} of {done['stages']}" if done["stages"] > 1 else ""
-    show.print_remark(f"{done['path']}: {choice.part} of step {done['step']}{stage}, {format_bytes(done['bytes'])}")
+    show.print_remark(
+        f"{done['path']}: {choice.part} of step {done['step']}{stage}, "
+        f"{format_bytes(done['bytes'])}"
+    )

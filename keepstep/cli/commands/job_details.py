@@ -22,7 +22,9 @@ def list_job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tupl
     """Return names and values, the most urgent first and without empty ones."""
     spec = job["spec"]
     origin = job["origin"]
-    may_become = not job["preemptible"] and spec.get("preemptible") == "auto" and job["ended_at"] is None
+    may_become = (
+        not job["preemptible"] and spec.get("preemptible") == "auto" and job["ended_at"] is None
+    )
     facts = [
         ("job", f"{job['name']} ({job['id']})"),
         ("state", job["state"]),
@@ -35,15 +37,29 @@ def list_job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tupl
         ("max_cost", (limit := job.get("max_cost")) and f"{limit:,.10g}"),
         *_describe_recovery(job),
         ("member of", job.get("member_of")),
-        ("results", job.get("members") and f"`keepstep report {job['id']}`; members: `keepstep ls --member-of {job['id']}`"),
+        (
+            "results",
+            job.get("members")
+            and f"`keepstep report {job['id']}`; members: `keepstep ls --member-of {job['id']}`",
+        ),
         ("retry of", job["parent"]),
-        ("starts from", origin and f"step {origin['step']:,} of {origin['job_id'] or spec['start_from']['path']}"),
+        (
+            "starts from",
+            origin
+            and f"step {origin['step']:,} of {origin['job_id'] or spec['start_from']['path']}",
+        ),
         ("command", f"`{shlex.join(spec['command'])}`"),
         ("framework", ", ".join(filter(None, (spec["framework"], spec["strategy"])))),
         ("defaults", format_settings(job.get("chosen", {}))),
         ("note", job.get("caveat")),
         ("project", job["project"] + (f", submitted by {job['user']}" if job["user"] else "")),
-        ("priority", f"{job['priority']}, {'can' if job['preemptible'] else 'cannot'} be preempted{' yet' * may_become}"),
+        (
+            "priority",
+            (
+                f"{job['priority']}, {'can' if job['preemptible'] else 'cannot'} be "
+                f"preempted{' yet' * may_become}"
+            ),
+        ),
         ("labels", job["labels"]),
         ("secrets", ", ".join(spec["secrets"])),
         ("folder", job["folder"]),
@@ -54,7 +70,10 @@ def list_job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tupl
 
 def format_settings(values: dict[str, Any]) -> str:
     """Return fields of a spec as --set takes them."""
-    return ", ".join(f"{name}={value:g}" if isinstance(value, float) else f"{name}={value}" for name, value in values.items())
+    return ", ".join(
+        f"{name}={value:g}" if isinstance(value, float) else f"{name}={value}"
+        for name, value in values.items()
+    )
 
 
 def _describe_progress(job: Job, ranks: Sequence[Rank]) -> FactRows:
@@ -62,14 +81,33 @@ def _describe_progress(job: Job, ranks: Sequence[Rank]) -> FactRows:
     goal = job["spec"]["success"]["steps"]
     if step is not None:
         share = f" of {goal:,} ({100 * step // goal} %)" if goal and step < goal else ""
-        earlier = f"; it had reached {best:,}" if job["restarts"] and (best := job["best_step"] or 0) > step + 1 else ""
+        earlier = (
+            f"; it had reached {best:,}"
+            if job["restarts"] and (best := job["best_step"] or 0) > step + 1
+            else ""
+        )
         yield "step", f"{step:,}{share}{earlier}"
     # The speed is an average, so only the time of the last step shows that a job has stalled.
-    last = max(filter(None, (rank["step_at"] for rank in ranks)), default=None) if job["state"] == "RUNNING" else None
+    last = (
+        max(filter(None, (rank["step_at"] for rank in ranks)), default=None)
+        if job["state"] == "RUNNING"
+        else None
+    )
     # A large job reports its ranks less often than its step.
     if step is not None and all((rank["step"] or 0) < step for rank in ranks):
         last = None
-    yield "speed", ", ".join(filter(None, (format_speed(job["steps_per_second"]), last and f"last step {show.format_age(last)} ago")))
+    yield (
+        "speed",
+        ", ".join(
+            filter(
+                None,
+                (
+                    format_speed(job["steps_per_second"]),
+                    last and f"last step {show.format_age(last)} ago",
+                ),
+            )
+        ),
+    )
     yield "metrics", job["metrics"]
 
 
@@ -84,10 +122,17 @@ def _describe_times(job: Job) -> FactRows:
     for name, at in past.items():
         yield name, at and f"{show.format_time(at)} ({show.format_age(at)} ago)"
     stop = job.get("cost_stop")  # an older server has no such field
-    for name, at in (("will start", job["estimated_start_at"]), ("will stop" if stop else "will end", job["estimated_end_at"])):
+    for name, at in (
+        ("will start", job["estimated_start_at"]),
+        ("will stop" if stop else "will end", job["estimated_end_at"]),
+    ):
         yield name, at and f"in about {show.format_time_until(at)} ({show.format_time(at)})"
     yield "cost limit", stop and stop["message"]
-    if job["state"] == "RUNNING" and job["best_step"] is not None and not job["spec"]["success"]["steps"]:
+    if (
+        job["state"] == "RUNNING"
+        and job["best_step"] is not None
+        and not job["spec"]["success"]["steps"]
+    ):
         yield "will end", "unknown; set `success.steps` in the job spec to get an estimate"
 
 
@@ -106,13 +151,32 @@ def _describe_recovery(job: Job) -> FactRows:
         yield "checkpoint", f"step {job['checkpoint_step']:,}"
     saving = job["checkpoint_progress"]
     if saving:
-        yield "saving", f"step {saving['step']:,}, {100 * saving['bytes'] // max(1, saving['total_bytes'])} % written"
+        yield (
+            "saving",
+            (
+                f"step {saving['step']:,}, "
+                f"{100 * saving['bytes'] // max(1, saving['total_bytes'])} % written"
+            ),
+        )
     # An older server has neither.
     losses = {"if a rank fails": job.get("rank_loss"), "if a node fails": job.get("node_loss")}
     if job.get("protection") != "none":  # else that line has the loss
         for name, loss in losses.items():
-            yield name, loss and describe_lost_work(loss["steps"], loss["seconds"], loss["source"], loss.get("shares_machine", False))
+            yield (
+                name,
+                loss
+                and describe_lost_work(
+                    loss["steps"],
+                    loss["seconds"],
+                    loss["source"],
+                    loss.get("shares_machine", False),
+                ),
+            )
     yield "snapshot copy", job.get("copy_message")
     yield "restarts", job["restarts"]
-    left = {kind: max(0, budget["limit"] - budget["used"]) for kind, budget in job["budgets"].items() if budget["used"]}
+    left = {
+        kind: max(0, budget["limit"] - budget["used"])
+        for kind, budget in job["budgets"].items()
+        if budget["used"]
+    }
     yield "restarts left", ", ".join(f"{count} for {kind}" for kind, count in left.items())

@@ -1,6 +1,7 @@
 """submit, plan, ls, get, cancel, suspend, resume, retry, delete, wait, drill.
 
-Modules that read and pack job files are imported where they are used, so that the other commands start fast.
+Modules that read and pack job files are imported where they are used, so that the other commands
+start fast.
 """
 
 from __future__ import annotations
@@ -44,23 +45,37 @@ if TYPE_CHECKING:
     from keepstep.schemas import Job, JobState, Plan
 
 DetachOption = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
-WaitOption = Annotated[bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")]
+WaitOption = Annotated[
+    bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")
+]
 SetOption = Annotated[
     list[str] | None,
     typer.Option(
         "--set",
         metavar="FIELD=VALUE",
-        help="Change a field of the job spec, such as env.LR=1e-4 or checkpoint.every_steps=50. Repeat it for more fields. "
-        "env.NAME=null removes a variable. secrets.NAME without a value takes the value from your environment.",
+        help=(
+            "Change a field of the job spec, such as env.LR=1e-4 or checkpoint.every_steps=50. "
+            "Repeat it for more fields. env.NAME=null removes a variable. "
+            "secrets.NAME without a value takes the value from your environment."
+        ),
     ),
 ]
 ArrayOption = Annotated[
     str | None,
-    typer.Option(metavar="FIRST-LAST[%AT_ONCE]", help="Run one job for each number, such as 0-99%8. Each gets it in KEEPSTEP_ARRAY_INDEX."),
+    typer.Option(
+        metavar="FIRST-LAST[%AT_ONCE]",
+        help="Run one job for each number, such as 0-99%8. Each gets it in KEEPSTEP_ARRAY_INDEX.",
+    ),
 ]
 AfterOption = Annotated[
     list[str] | None,
-    typer.Option(metavar="JOB[:STATE]", help="Start after this job has succeeded, or with :failed or :ended. Repeat it for more jobs."),
+    typer.Option(
+        metavar="JOB[:STATE]",
+        help=(
+            "Start after this job has succeeded, or with :failed or :ended. "
+            "Repeat it for more jobs."
+        ),
+    ),
 ]
 
 
@@ -75,12 +90,17 @@ def submit(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Submit a job or a sweep, print its id and follow it. Ctrl-C stops following; the job keeps running.
+    """Submit a job or a sweep, print its id and follow it. Ctrl-C stops following; the job keeps
+    running.
 
     Exit codes: 0 SUCCEEDED, or submitted with -d; 1 FAILED; 3 CANCELLED; 2 not accepted.
     """
     submit_and_follow(
-        apply_array_and_after(_read(choose_file(file, file_option), settings), array, after), detach, wait_for, as_json, state_dir
+        apply_array_and_after(_read(choose_file(file, file_option), settings), array, after),
+        detach,
+        wait_for,
+        as_json,
+        state_dir,
     )
 
 
@@ -91,24 +111,40 @@ def _read(file: Path, settings: list[str] | None) -> LoadedJobSpec:
     return job_file.read_job_file(file, spec_overrides.parse_changes(settings or ()))
 
 
-def apply_array_and_after(read: LoadedJobSpec, array: str | None, after: list[str] | None) -> LoadedJobSpec:
+def apply_array_and_after(
+    read: LoadedJobSpec, array: str | None, after: list[str] | None
+) -> LoadedJobSpec:
     """Return the job with what --array and --after say."""
     spec = dict(read.spec)
     if array is not None:
         found = re.fullmatch(r"(\d{1,15})-(\d{1,15})(?:%(\d{1,9}))?", array)
         if not found:
-            raise BadInput(f"--array: {array!r} must be FIRST-LAST or FIRST-LAST%AT_ONCE, such as 0-99%8")
+            raise BadInput(
+                f"--array: {array!r} must be FIRST-LAST or FIRST-LAST%AT_ONCE, such as 0-99%8"
+            )
         if spec.get("sweep") is not None:
-            raise BadInput("--array: the job has a `sweep` already; add a parameter with {range: [first, last]} to it instead")
-        spec["sweep"] = {"parameters": {"KEEPSTEP_ARRAY_INDEX": {"range": [int(found[1]), int(found[2])]}}}
+            raise BadInput(
+                "--array: the job has a `sweep` already; "
+                "add a parameter with {range: [first, last]} to it instead"
+            )
+        spec["sweep"] = {
+            "parameters": {"KEEPSTEP_ARRAY_INDEX": {"range": [int(found[1]), int(found[2])]}}
+        }
         spec["sweep"] |= {"max_parallel": int(found[3])} if found[3] else {}
     if after and isinstance(given := spec.get("after", []), list):
-        parts = (re.fullmatch(r"(.*?)(?::(succeeded|failed|ended))?", text, re.DOTALL) for text in after)
-        spec["after"] = [*given, *({"job": part[1], "state": part[2] or "succeeded"} for part in parts if part)]
+        parts = (
+            re.fullmatch(r"(.*?)(?::(succeeded|failed|ended))?", text, re.DOTALL) for text in after
+        )
+        spec["after"] = [
+            *given,
+            *({"job": part[1], "state": part[2] or "succeeded"} for part in parts if part),
+        ]
     return replace(read, spec=spec)
 
 
-def submit_and_follow(read: LoadedJobSpec, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None) -> None:
+def submit_and_follow(
+    read: LoadedJobSpec, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None
+) -> None:
     """Submit a job, and continue as the options of `submit` say."""
     client = connect(state_dir)
     upload = _report_upload(read.upload, as_json)
@@ -120,21 +156,30 @@ def submit_and_follow(read: LoadedJobSpec, detach: bool, wait_for: bool, as_json
 
 def retry(
     job: JobRef,
-    command: Annotated[list[str] | None, typer.Argument(help="New command, after `--`. Default: the same command.")] = None,
+    command: Annotated[
+        list[str] | None, typer.Argument(help="New command, after `--`. Default: the same command.")
+    ] = None,
     step: Annotated[
-        str | None, typer.Option(help="Step of the checkpoint to start from. Default: `latest`, the newest intact one.")
+        str | None,
+        typer.Option(
+            help="Step of the checkpoint to start from. Default: `latest`, the newest intact one."
+        ),
     ] = None,
     settings: SetOption = None,
-    working_dir: Annotated[Path | None, typer.Option(help="Upload this folder and run its code. Default: the same code.")] = None,
+    working_dir: Annotated[
+        Path | None,
+        typer.Option(help="Upload this folder and run its code. Default: the same code."),
+    ] = None,
     detach: DetachOption = False,
     wait_for: WaitOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Run an ended job again from its newest checkpoint. This creates a new job, prints its id and follows its logs.
+    """Run an ended job again from its newest checkpoint. This creates a new job, prints its id and
+    follows its logs.
 
-    The new job has the spec, code and secrets of the old one, except for what you change. Until the new job ends, repeating the
-    command returns it instead of creating another.
+    The new job has the spec, code and secrets of the old one, except for what you change. Until the
+    new job ends, repeating the command returns it instead of creating another.
     """
     changes: dict[str, Any] = {}
     if settings:
@@ -152,7 +197,9 @@ def retry(
     client = connect(state_dir)
     upload = _report_upload(found, as_json)
     start = None if step is None else parse_step(job, step)
-    made = client.retry(job, step=start, changes=changes, command=command or None, working_dir=found)
+    made = client.retry(
+        job, step=start, changes=changes, command=command or None, working_dir=found
+    )
     _show_choices(made, as_json)
     if "bundle" not in changes:
         from keepstep.cli.local_code import describe_old_code, describe_old_settings
@@ -177,7 +224,8 @@ def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | N
         show.print_remark(f"chose {format_settings(chosen)}; change that with --set FIELD=VALUE")
         if chosen.get("resources.processes_per_node", 1) != 1:
             show.print_remark(
-                "each rank runs your script. If it starts its own processes or uses all GPUs, set resources.processes_per_node=1"
+                "each rank runs your script. If it starts its own processes or uses all GPUs, "
+                "set resources.processes_per_node=1"
             )
     if answer.get("caveat"):
         show.print_remark(answer["caveat"])
@@ -191,26 +239,42 @@ def _advise(read: LoadedJobSpec) -> None:
     # Its variables need no shell.
     if tuple(command[:-1]) == command_line.SHELL and not spec.get("sweep"):
         show.print_remark(
-            "command: has shell syntax, so bash runs it, and each restart repeats the script's imports. A plain command is faster"
+            "command: has shell syntax, so bash runs it, and each restart repeats the script's "
+            "imports. A plain command is faster"
         )
     names = find_secrets(spec.get("env", {}))
     if names:
-        show.print_remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
+        show.print_remark(
+            f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and "
+            "masked in logs"
+        )
     if find_tool(command) and base_framework(spec.get("framework", "plain")) != "pytorch":
         show.print_remark(
-            "command: starts its own ranks. With `framework: pytorch`, KeepStep takes their number from it and restarts faster"
+            "command: starts its own ranks. "
+            "With `framework: pytorch`, KeepStep takes their number from it and restarts faster"
         )
     if read.skips_folder:
-        show.print_remark("the job gets no files, because its command names no script in its folder. To upload that, add `working_dir: .`")
+        show.print_remark(
+            "the job gets no files, because its command names no script in its folder. "
+            "To upload that, add `working_dir: .`"
+        )
     if len(command) == 1 and len(words := command[0].split()) > 1:
         import yaml
 
-        as_list = yaml.safe_dump(words, default_flow_style=True, width=10**6, allow_unicode=True).strip()
-        show.print_remark(f"command: names one program, {command[0]!r}, with spaces in its name; to pass arguments, write `{as_list}`")
+        as_list = yaml.safe_dump(
+            words, default_flow_style=True, width=10**6, allow_unicode=True
+        ).strip()
+        show.print_remark(
+            f"command: names one program, {command[0]!r}, with spaces in its name; "
+            f"to pass arguments, write `{as_list}`"
+        )
 
 
 def _report_upload(found: FolderSurvey | None, as_json: bool) -> dict[str, Any]:
-    """Return what is uploaded and what is left out as a field for JSON. Without ``as_json``, print it too."""
+    """Return what is uploaded and what is left out as a field for JSON.
+
+    Without ``as_json``, print it too.
+    """
     if found is None:
         return {}
     summary = found.summary()
@@ -219,7 +283,9 @@ def _report_upload(found: FolderSurvey | None, as_json: bool) -> dict[str, Any]:
     return {"upload": summary}
 
 
-def _print_and_follow(client: Client, job: Job, upload: dict[str, Any], detach: bool, wait_for: bool, as_json: bool) -> None:
+def _print_and_follow(
+    client: Client, job: Job, upload: dict[str, Any], detach: bool, wait_for: bool, as_json: bool
+) -> None:
     if as_json:
         show.print_json(job | upload)
     else:
@@ -228,7 +294,8 @@ def _print_and_follow(client: Client, job: Job, upload: dict[str, Any], detach: 
             show.print_remark(f"warning: {warning['message']}")
     if job["reason"] == "WaitingForNodes":
         show.print_remark(
-            f"the cluster cannot run this job: it {job['message']}. It waits until suitable nodes join. "
+            f"the cluster cannot run this job: it {job['message']}. "
+            "It waits until suitable nodes join. "
             f"To change `resources`, run `keepstep cancel {job['id']}` and submit it again"
         )
     if wait_for:
@@ -246,7 +313,9 @@ def plan(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Check a job spec without submitting it. Shows where the job would run now, or why it would wait."""
+    """Check a job spec without submitting it. Shows where the job would run now, or why it would
+    wait.
+    """
     read = _read(choose_file(file, file_option), settings)
     answer = connect(state_dir).plan(read)
     _show_choices(answer, as_json, read.guessed)
@@ -270,11 +339,20 @@ def plan(
 
 def ls(
     state: Annotated[str | None, typer.Option(help="Show only jobs in this state.")] = None,
-    label: Annotated[list[str] | None, typer.Option(help="Show only jobs with the label NAME=VALUE. If repeated, all must match.")] = None,
-    limit: Annotated[int | None, typer.Option(min=1, help="Show at most this many jobs. Default: all.")] = None,
+    label: Annotated[
+        list[str] | None,
+        typer.Option(help="Show only jobs with the label NAME=VALUE. If repeated, all must match."),
+    ] = None,
+    limit: Annotated[
+        int | None, typer.Option(min=1, help="Show at most this many jobs. Default: all.")
+    ] = None,
     project: Annotated[str | None, typer.Option(help="Show only jobs of this project.")] = None,
-    user: Annotated[str | None, typer.Option(help="Show only jobs that this user submitted.")] = None,
-    member_of: Annotated[str | None, typer.Option(metavar="JOB", help="Show the members of this sweep or study.")] = None,
+    user: Annotated[
+        str | None, typer.Option(help="Show only jobs that this user submitted.")
+    ] = None,
+    member_of: Annotated[
+        str | None, typer.Option(metavar="JOB", help="Show the members of this sweep or study.")
+    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -282,7 +360,14 @@ def ls(
 
     A narrow terminal leaves out columns. To see all of them, pipe the output: `keepstep ls | cat`.
     """
-    jobs = connect(state_dir).list(cast("JobState | None", state and state.upper()), label or (), limit, project, member_of, user)
+    jobs = connect(state_dir).list(
+        cast("JobState | None", state and state.upper()),
+        label or (),
+        limit,
+        project,
+        member_of,
+        user,
+    )
     if as_json:
         show.print_json_items(jobs)
         return
@@ -301,7 +386,9 @@ def ls(
         for j in jobs
     ]
     names_repeat = len({job["name"] for job in jobs}) < len(jobs)
-    first: tuple[str, ...] = ("ID", "SPEED", "STEP", "ETA") if names_repeat else ("SPEED", "STEP", "ETA", "ID")
+    first: tuple[str, ...] = (
+        ("ID", "SPEED", "STEP", "ETA") if names_repeat else ("SPEED", "STEP", "ETA", "ID")
+    )
     columns = ["ID", "NAME", "STATE", "REASON", "STEP", "SPEED", "RESTARTS", "AGE", "ETA"]
     owners = {"PROJECT": [job["project"] for job in jobs], "USER": [job["user"] for job in jobs]}
     defaults = {"PROJECT": "default", "USER": "admin"}
@@ -327,13 +414,26 @@ def _format_eta(job: Job) -> str | None:
     end = job["estimated_end_at"]
     if end and job.get("cost_stop"):  # an older server has no such field
         return f"max_cost in {show.format_time_until(end)}"
-    return f"starts in {show.format_time_until(start)}" if start else show.format_time_until(end) if end else None
+    return (
+        f"starts in {show.format_time_until(start)}"
+        if start
+        else show.format_time_until(end)
+        if end
+        else None
+    )
 
 
 def get(
     job: JobRef,
-    ranks: Annotated[bool, typer.Option("--ranks", help="List its training processes instead.")] = False,
-    attempts: Annotated[bool, typer.Option("--attempts", help="List its attempts instead: where each ran and how it ended.")] = False,
+    ranks: Annotated[
+        bool, typer.Option("--ranks", help="List its training processes instead.")
+    ] = False,
+    attempts: Annotated[
+        bool,
+        typer.Option(
+            "--attempts", help="List its attempts instead: where each ran and how it ended."
+        ),
+    ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -349,35 +449,66 @@ def get(
     if as_json:
         show.print_json(found)
     else:
-        show.print_facts(list_job_facts(found, client.ranks(found["id"]), client.ledger(found["id"])))
+        show.print_facts(
+            list_job_facts(found, client.ranks(found["id"]), client.ledger(found["id"]))
+        )
 
 
 def cancel(
     job: JobRef,
-    grace: Annotated[float | None, typer.Option(min=0, max=3600, help="Seconds between SIGTERM and SIGKILL. Default: the spec's.")] = None,
-    force: Annotated[bool, typer.Option("--force", help="Send SIGKILL at once, and write no final checkpoint.")] = False,
+    grace: Annotated[
+        float | None,
+        typer.Option(
+            min=0, max=3600, help="Seconds between SIGTERM and SIGKILL. Default: the spec's."
+        ),
+    ] = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="Send SIGKILL at once, and write no final checkpoint.")
+    ] = False,
     reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Stop a job for good, and keep its newest state as a checkpoint. `keepstep wait` returns when it has stopped.
+    """Stop a job for good, and keep its newest state as a checkpoint. `keepstep wait` returns when
+    it has stopped.
 
     To shorten the grace period, run it again with a smaller `--grace` or with `--force`.
     """
-    _report(connect(state_dir, reason).cancel(job, grace, force), "cancel requested; the job is still", "CANCELLED", as_json)
+    _report(
+        connect(state_dir, reason).cancel(job, grace, force),
+        "cancel requested; the job is still",
+        "CANCELLED",
+        as_json,
+    )
 
 
-def suspend(job: JobRef, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Save a job's state and free its nodes until you resume it. `keepstep ls` shows SUSPENDED when the job has stopped."""
-    _report(connect(state_dir, reason).suspend(job), "suspend requested; the job is", "SUSPENDED", as_json)
+def suspend(
+    job: JobRef, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None
+) -> None:
+    """Save a job's state and free its nodes until you resume it. `keepstep ls` shows SUSPENDED when
+    the job has stopped.
+    """
+    _report(
+        connect(state_dir, reason).suspend(job),
+        "suspend requested; the job is",
+        "SUSPENDED",
+        as_json,
+    )
 
 
-def resume(job: JobRef, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def resume(
+    job: JobRef, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None
+) -> None:
     """Put a suspended job back into the queue. It continues from its newest checkpoint.
 
     A job that waits for a fault to end tries again at once.
     """
-    _report(connect(state_dir, reason).resume(job), "resume requested, which takes a moment; the job is", None, as_json)
+    _report(
+        connect(state_dir, reason).resume(job),
+        "resume requested, which takes a moment; the job is",
+        None,
+        as_json,
+    )
 
 
 def set_job(
@@ -386,13 +517,25 @@ def set_job(
         list[str] | None,
         typer.Argument(
             metavar="[FIELD=VALUE]...",
-            help="priority, restart.max_user_errors, restart.max_infrastructure, restart.window_hours or secrets.NAME. "
-            "A secret without a value comes from your environment.",
+            help=(
+                "priority, restart.max_user_errors, restart.max_infrastructure, "
+                "restart.window_hours or secrets.NAME. "
+                "A secret without a value comes from your environment."
+            ),
         ),
     ] = None,
-    max_cost: Annotated[str | None, typer.Option(metavar="AMOUNT", help="The new cost limit, or none.")] = None,
+    max_cost: Annotated[
+        str | None, typer.Option(metavar="AMOUNT", help="The new cost limit, or none.")
+    ] = None,
     preemptible: Annotated[
-        bool, typer.Option("--preemptible", help="Let KeepStep stop the job for others, so that it may borrow GPUs. You cannot undo this.")
+        bool,
+        typer.Option(
+            "--preemptible",
+            help=(
+                "Let KeepStep stop the job for others, so that it may borrow GPUs. "
+                "You cannot undo this."
+            ),
+        ),
     ] = False,
     reason: ReasonOption = "",
     as_json: AsJson = False,
@@ -424,7 +567,10 @@ def set_job(
 
 
 def _report(found: Job, done: str, already: str | None, as_json: bool) -> None:
-    """Print the result of a request. In the state ``already`` there was nothing to do, and the job's message says why."""
+    """Print the result of a request.
+
+    In the state ``already`` there was nothing to do, and the job's message says why.
+    """
     if as_json:
         show.print_json(found)
     elif found["state"] == already:
@@ -449,19 +595,24 @@ def delete(
 
 def wait(
     job: JobRef,
-    timeout: Annotated[float | None, typer.Option(min=0, help="Longest wait in seconds. Default: no limit.")] = None,
+    timeout: Annotated[
+        float | None, typer.Option(min=0, help="Longest wait in seconds. Default: no limit.")
+    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Wait until a job ends. A suspended job has not ended, so this waits until you resume or cancel it.
+    """Wait until a job ends. A suspended job has not ended, so this waits until you resume or
+    cancel it.
 
-    If the server or database is unavailable for a while, this keeps waiting. Exit codes: 0 SUCCEEDED, 1 FAILED, 3 CANCELLED, 4 timeout,
-    2 any other error.
+    If the server or database is unavailable for a while, this keeps waiting. Exit codes: 0
+    SUCCEEDED, 1 FAILED, 3 CANCELLED, 4 timeout, 2 any other error.
     """
     _wait(connect(state_dir), job, timeout, as_json, quiet=False)
 
 
-def _wait(client: Client, job: str | Job, timeout: float | None, as_json: bool, quiet: bool) -> None:
+def _wait(
+    client: Client, job: str | Job, timeout: float | None, as_json: bool, quiet: bool
+) -> None:
     found = client.wait(job, timeout, _remark_suspended)
     if as_json:
         show.print_json(found)
@@ -476,12 +627,17 @@ def _remark_suspended(job: Job) -> None:
     if job["state"] == "SUSPENDED" and job["reason"] != "Suspended":
         show.print_remark(f"{job['id']} is {show.format_message(job)}; still waiting")
     elif job["state"] == "SUSPENDED":
-        show.print_remark(f"{job['id']} is suspended; still waiting. Continue it with `keepstep resume`, or end it with `keepstep cancel`")
+        show.print_remark(
+            f"{job['id']} is suspended; still waiting. "
+            "Continue it with `keepstep resume`, or end it with `keepstep cancel`"
+        )
 
 
 def drill(
     job: JobRef,
-    fault: Annotated[str, typer.Argument(metavar="FAULT", help=f"{', '.join(FAULTS[:-1])} or {FAULTS[-1]}.")],
+    fault: Annotated[
+        str, typer.Argument(metavar="FAULT", help=f"{', '.join(FAULTS[:-1])} or {FAULTS[-1]}.")
+    ],
     rank: Annotated[int, typer.Option(min=0, help="Rank that gets the fault.")] = 0,
     as_json: AsJson = False,
     state_dir: StateDir = None,

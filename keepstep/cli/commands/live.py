@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 
 
 def stacks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Show what every rank does now, as Python stacks. Ranks with equal stacks appear together. The job does not pause."""
+    """Show what every rank does now, as Python stacks. Ranks with equal stacks appear together. The
+    job does not pause.
+    """
     found = connect(state_dir).stacks(job)
     if as_json:
         show.print_json_items(found)
@@ -35,29 +37,50 @@ def stacks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> 
 
 def _format_ranks(numbers: list[int]) -> str:
     """Return "ranks 0-2, 5"."""
-    runs = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])]
-    return f"rank{'s' * (len(numbers) > 1)} " + ", ".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
+    runs = [
+        [number for _, number in run]
+        for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])
+    ]
+    return f"rank{'s' * (len(numbers) > 1)} " + ", ".join(
+        f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs
+    )
 
 
 def exec_command(
     job: JobRef,
     command: Annotated[
-        list[str] | None, typer.Argument(help="Program and arguments. Put `--` first if it shares an option with `exec`. Default: a shell.")
+        list[str] | None,
+        typer.Argument(
+            help=(
+                "Program and arguments. Put `--` first if it shares an option with `exec`. "
+                "Default: a shell."
+            )
+        ),
     ] = None,
-    rank: Annotated[int, typer.Option(min=0, help="The rank whose node and variables the command gets.")] = 0,
+    rank: Annotated[
+        int, typer.Option(min=0, help="The rank whose node and variables the command gets.")
+    ] = 0,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Run a command or a shell inside a running job, with its Python, variables, GPUs and working directory.
+    """Run a command or a shell inside a running job, with its Python, variables, GPUs and working
+    directory.
 
-    The command gets a terminal if your input and output are one, except on Windows. Otherwise, Ctrl-C interrupts it, and a second Ctrl-C
-    kills it. When it ends or you leave, KeepStep kills all that it has started. The exit code is the command's, or 2 if KeepStep has an
-    error.
+    The command gets a terminal if your input and output are one, except on Windows. Otherwise,
+    Ctrl-C interrupts it, and a second Ctrl-C kills it. When it ends or you leave, KeepStep kills
+    all that it has started. The exit code is the command's, or 2 if KeepStep has an error.
     """
-    terminal = _window_size() if find_spec("termios") and os.isatty(0) and sys.stdout.isatty() and not as_json else None
+    terminal = (
+        _window_size()
+        if find_spec("termios") and os.isatty(0) and sys.stdout.isatty() and not as_json
+        else None
+    )
     if terminal and re.fullmatch(r"[A-Za-z0-9.+_-]{1,100}", os.environ.get("TERM", "")):
         terminal["term"] = os.environ["TERM"]
-    with connect(state_dir).exec(job, command or (), rank, terminal) as running, _attach_terminal(running, terminal is not None):
+    with (
+        connect(state_dir).exec(job, command or (), rank, terminal) as running,
+        _attach_terminal(running, terminal is not None),
+    ):
         threading.Thread(target=_send_input, args=(running,), daemon=True).start()
         for piece in running.output():
             if as_json:

@@ -25,17 +25,26 @@ EVENTS_SUFFIX = ".keepstep"
 
 def metrics(
     job: JobRef,
-    name: Annotated[list[str] | None, typer.Option(help="Only this metric. You can repeat this option.")] = None,
+    name: Annotated[
+        list[str] | None, typer.Option(help="Only this metric. You can repeat this option.")
+    ] = None,
     from_step: Annotated[int, typer.Option(help="Leave out earlier steps.")] = 0,
-    points: Annotated[int | None, typer.Option(help="Merge steps into at most this many points per metric, 1 to 10000.")] = None,
+    points: Annotated[
+        int | None,
+        typer.Option(help="Merge steps into at most this many points per metric, 1 to 10000."),
+    ] = None,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print every value as CSV.")] = False,
-    tensorboard: Annotated[Path | None, typer.Option(metavar="FOLDER", help="Write every value to FOLDER/JOB-ID for TensorBoard.")] = None,
+    tensorboard: Annotated[
+        Path | None,
+        typer.Option(metavar="FOLDER", help="Write every value to FOLDER/JOB-ID for TensorBoard."),
+    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Show or export the history of a job's metrics.
 
-    These are the values that rank 0 passed to run.step. Steps that were repeated after a failure appear once.
+    These are the values that rank 0 passed to run.step. Steps that were repeated after a failure
+    appear once.
     """
     if as_csv and (as_json or tensorboard):
         raise BadInput("--csv: cannot be combined with --json or --tensorboard; choose one")
@@ -44,9 +53,16 @@ def metrics(
     job_id = client.get(job)["id"]
     known = [metric["name"] for metric in client.metrics(job_id, points=1)] if names else []
     if known and (unknown := sorted(set(names) - set(known))):
-        raise BadInput(f"--name: the job has no metric {unknown[0]!r}; it has {', '.join(map(repr, known[:20]))}")
+        raise BadInput(
+            f"--name: the job has no metric {unknown[0]!r}; "
+            f"it has {', '.join(map(repr, known[:20]))}"
+        )
     if as_csv or tensorboard:
-        values = client.metric_values(job_id, names, from_step) if points is None else client.metrics(job_id, names, from_step, points)
+        values = (
+            client.metric_values(job_id, names, from_step)
+            if points is None
+            else client.metrics(job_id, names, from_step, points)
+        )
         if tensorboard:
             _export(values, tensorboard / Path(job_id).name, as_json)
         else:
@@ -54,7 +70,11 @@ def metrics(
     elif as_json:
         show.print_json_items(client.metrics(job_id, names, from_step, points))
     else:
-        _print_table(client, job_id, client.metrics(job_id, names, from_step, TREND_POINTS if points is None else points))
+        _print_table(
+            client,
+            job_id,
+            client.metrics(job_id, names, from_step, TREND_POINTS if points is None else points),
+        )
 
 
 def _print_table(client: Client, job_id: str, found: Sequence[Metric]) -> None:
@@ -70,8 +90,19 @@ def _print_table(client: Client, job_id: str, found: Sequence[Metric]) -> None:
     for metric in found:
         steps, _, means, lows, highs = zip(*metric["points"], strict=True)
         finite = [value for value in lows + highs if value is not None]
-        figures = last.get((metric["name"], steps[-1]), means[-1]), min(finite, default=None), max(finite, default=None)
-        rows.append([show.escape_line(metric["name"]), steps[-1], *(f"{_number(value):.6g}" for value in figures), _draw_sparkline(means)])
+        figures = (
+            last.get((metric["name"], steps[-1]), means[-1]),
+            min(finite, default=None),
+            max(finite, default=None),
+        )
+        rows.append(
+            [
+                show.escape_line(metric["name"]),
+                steps[-1],
+                *(f"{_number(value):.6g}" for value in figures),
+                _draw_sparkline(means),
+            ]
+        )
     show.print_table(["METRIC", "STEP", "LAST", "MIN", "MAX", "TREND"], rows, cut=["METRIC"])
 
 
@@ -79,11 +110,18 @@ def _draw_sparkline(values: Sequence[float | None]) -> str:
     finite = [value for value in values if value is not None] or [0.0]
     low = min(finite)
     span = max(finite) - min(finite) or 1.0
-    return "".join("!" if value is None else BARS[round((value - low) / span * (len(BARS) - 1))] for value in values)
+    return "".join(
+        "!" if value is None else BARS[round((value - low) / span * (len(BARS) - 1))]
+        for value in values
+    )
 
 
 def _print_csv(found: Iterable[Metric]) -> None:
-    rows = ([metric["name"], step, at, *map(_number, values)] for metric in found for step, at, *values in metric["points"])
+    rows = (
+        [metric["name"], step, at, *map(_number, values)]
+        for metric in found
+        for step, at, *values in metric["points"]
+    )
     show.print_csv(["name", "step", "time", "value", "min", "max"], rows)
 
 
@@ -101,7 +139,10 @@ def _export(found: Iterable[Metric], folder: Path, as_json: bool) -> None:
     if as_json:
         show.print_json({"folder": str(folder), "values": count})
     else:
-        show.print_remark(f"Wrote {count} values to {folder}. To see them, run: tensorboard --logdir {folder.parent}")
+        show.print_remark(
+            f"Wrote {count} values to {folder}. "
+            f"To see them, run: tensorboard --logdir {folder.parent}"
+        )
 
 
 def _write_events(found: Iterable[Metric], folder: Path) -> int:
@@ -109,15 +150,21 @@ def _write_events(found: Iterable[Metric], folder: Path) -> int:
         from tensorboard.compat.proto.event_pb2 import Event
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
     except ImportError as error:
-        raise BadInput(f"--tensorboard: cannot load TensorBoard ({error}); install keepstep[tensorboard]") from error
+        raise BadInput(
+            f"--tensorboard: cannot load TensorBoard ({error}); install keepstep[tensorboard]"
+        ) from error
     count = 0
     folder.mkdir(parents=True, exist_ok=True)
-    with closing(EventFileWriter(str(folder), max_queue_size=10_000, filename_suffix=EVENTS_SUFFIX)) as writer:
+    with closing(
+        EventFileWriter(str(folder), max_queue_size=10_000, filename_suffix=EVENTS_SUFFIX)
+    ) as writer:
         for metric in found:
             count += len(metric["points"])
             for step, at, value, _, _ in metric["points"]:
                 summary = {"value": [{"tag": metric["name"], "simple_value": _number(value)}]}
-                writer.add_event(Event(step=step, wall_time=show.parse_time(at).timestamp(), summary=summary))
+                writer.add_event(
+                    Event(step=step, wall_time=show.parse_time(at).timestamp(), summary=summary)
+                )
     return count
 
 

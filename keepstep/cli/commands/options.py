@@ -17,22 +17,40 @@ from keepstep.client.errors import BadInput
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, as the REST API returns it.")]
 StateDir = Annotated[
-    Path | None, typer.Option("--state-dir", help="The server's state folder. Default: KEEPSTEP_STATE_DIR, or one in your home.")
+    Path | None,
+    typer.Option(
+        "--state-dir",
+        help="The server's state folder. Default: KEEPSTEP_STATE_DIR, or one in your home.",
+    ),
 ]
-JobRef = Annotated[str, typer.Argument(metavar="JOB", help="Job id or name. If the name starts with a dash, put `--` before it.")]
-FileArgument = Annotated[Path | None, typer.Argument(metavar="FILE", help="Job spec in YAML or JSON. `-` reads standard input.")]
+JobRef = Annotated[
+    str,
+    typer.Argument(
+        metavar="JOB", help="Job id or name. If the name starts with a dash, put `--` before it."
+    ),
+]
+FileArgument = Annotated[
+    Path | None,
+    typer.Argument(metavar="FILE", help="Job spec in YAML or JSON. `-` reads standard input."),
+]
 FileOption = Annotated[Path | None, typer.Option("-f", "--file", help="The same as FILE.")]
-ReasonOption = Annotated[str, typer.Option("-r", "--reason", help="Why you do this, for the audit log.", show_default=False)]
+ReasonOption = Annotated[
+    str,
+    typer.Option("-r", "--reason", help="Why you do this, for the audit log.", show_default=False),
+]
 RankOption = Annotated[int | None, typer.Option(help="Show only this rank.")]
 
 
 def connect(state_dir: Path | None, reason: str = "") -> Client:
-    """Return a client for the server in KEEPSTEP_SERVER, or else for the one of the state folder. Raises ServerDown, SettingsError."""
+    """Return a client for the server in KEEPSTEP_SERVER, or else for the one of the state folder.
+    Raises ServerDown, SettingsError.
+    """
     client = Client(state_dir=state_dir, reason=reason)
     url = urlsplit(client.address)
     if sys.stderr.isatty() and url.scheme == "http" and url.hostname not in LOOPBACK:
         show.print_remark(
-            f"warning: your token is sent to {client.address} unencrypted. Anyone who reads it can run programs there; use https"
+            f"warning: your token is sent to {client.address} unencrypted. "
+            "Anyone who reads it can run programs there; use https"
         )
     return client
 
@@ -43,12 +61,17 @@ def choose_file(argument: Path | None, option: Path | None) -> Path:
         raise BadInput(f"FILE: got both {argument} and -f {option}; name one job file")
     file = argument or option
     if file is None:
-        raise BadInput("FILE: is missing; name a job file, such as job.yaml. Without one, use `keepstep run python train.py`")
+        raise BadInput(
+            "FILE: is missing; name a job file, such as job.yaml. "
+            "Without one, use `keepstep run python train.py`"
+        )
     return file
 
 
 def parse_max_cost(text: str) -> float | None:
     """Parse the value of --max-cost. Raises BadInput."""
     if text != "none" and not re.fullmatch(r"\d{1,13}(\.\d{1,12})?", text):
-        raise BadInput(f"--max-cost: {text!r} is not an amount; use a number such as 500 or 12.50, or none")
+        raise BadInput(
+            f"--max-cost: {text!r} is not an amount; use a number such as 500 or 12.50, or none"
+        )
     return None if text == "none" else float(text)

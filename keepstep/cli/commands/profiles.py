@@ -18,14 +18,20 @@ def profile(
     job: JobRef,
     rank: Annotated[int, typer.Option(help="The rank to profile.")] = 0,
     listing: Annotated[bool, typer.Option("--list", help="Only list the job's profiles.")] = False,
-    download: Annotated[str | None, typer.Option(metavar="ID", help="Only download this profile.")] = None,
-    output: Annotated[Path | None, typer.Option("-o", "--output", help="File or folder for the trace. Default: this folder.")] = None,
+    download: Annotated[
+        str | None, typer.Option(metavar="ID", help="Only download this profile.")
+    ] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option("-o", "--output", help="File or folder for the trace. Default: this folder."),
+    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Trace five steps of a running job, and download the trace.
 
-    Uses the profiler of the job's framework. The trace is also stored with the job. Exits with code 1 if the profile fails.
+    Uses the profiler of the job's framework. The trace is also stored with the job. Exits with code
+    1 if the profile fails.
     """
     if listing and (download or output):
         raise BadInput("--list downloads nothing. Leave out --list, or --download and --output")
@@ -57,5 +63,15 @@ def _list(client: Client, job: str, as_json: bool) -> None:
         return
     show.print_table(
         ["ID", "RANK", "STATE", "STEPS", "SIZE", "PROBLEM"],
-        [[p["id"], p["rank"], p["state"], p["steps"], p["bytes"] and format_bytes(p["bytes"]), p["problem"]] for p in items],
+        [
+            [
+                p["id"],
+                p["rank"],
+                p["state"],
+                p["steps"],
+                p["bytes"] and format_bytes(p["bytes"]),
+                p["problem"],
+            ]
+            for p in items
+        ],
     )

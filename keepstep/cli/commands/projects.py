@@ -15,7 +15,9 @@ from keepstep.client.errors import BadInput
 if TYPE_CHECKING:
     from keepstep.schemas import Project
 
-project = typer.Typer(help="Share the GPUs between projects.", no_args_is_help=True, rich_markup_mode=None)
+project = typer.Typer(
+    help="Share the GPUs between projects.", no_args_is_help=True, rich_markup_mode=None
+)
 ProjectArgument = Annotated[str, typer.Argument(help="The project's name.")]
 NONE = "none"
 PREEMPTIONS = 5  # below the list
@@ -27,17 +29,39 @@ def set_project(
     quota: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="[TYPE:]GPUS", help="Guaranteed GPUs, such as 32 or H100:16, or none. Repeat it for more types. It replaces all."
+            metavar="[TYPE:]GPUS",
+            help=(
+                "Guaranteed GPUs, such as 32 or H100:16, or none. Repeat it for more types. "
+                "It replaces all."
+            ),
         ),
     ] = None,
-    limit: Annotated[str | None, typer.Option(metavar="GPUS", help="The most GPUs at a time, including borrowed ones, or none.")] = None,
-    weight: Annotated[float | None, typer.Option(help="Its share of idle GPUs, relative to other projects. At first: 1.")] = None,
-    path: Annotated[
-        list[str] | None, typer.Option(help="A folder or bucket that only its jobs may name, or none. Repeat it for more.")
+    limit: Annotated[
+        str | None,
+        typer.Option(
+            metavar="GPUS", help="The most GPUs at a time, including borrowed ones, or none."
+        ),
     ] = None,
-    unix_user: Annotated[str | None, typer.Option(help="The account that its jobs run as on every node; none: automatic.")] = None,
+    weight: Annotated[
+        float | None,
+        typer.Option(help="Its share of idle GPUs, relative to other projects. At first: 1."),
+    ] = None,
+    path: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="A folder or bucket that only its jobs may name, or none. Repeat it for more."
+        ),
+    ] = None,
+    unix_user: Annotated[
+        str | None,
+        typer.Option(help="The account that its jobs run as on every node; none: automatic."),
+    ] = None,
     max_cost: Annotated[
-        str | None, typer.Option(metavar="AMOUNT", help="The most that its jobs may cost in a month, or none. Then they are suspended.")
+        str | None,
+        typer.Option(
+            metavar="AMOUNT",
+            help="The most that its jobs may cost in a month, or none. Then they are suspended.",
+        ),
     ] = None,
     reason: ReasonOption = "",
     as_json: AsJson = False,
@@ -47,7 +71,9 @@ def set_project(
     changes: dict[str, Any] = {} if weight is None else {"weight": weight}
     if quota:
         parts = (text.replace("=", ":").rpartition(":") for text in quota if text != NONE)
-        changes["quota"] = {kind or "any": _parse_gpu_count("--quota", gpus) for kind, _, gpus in parts}
+        changes["quota"] = {
+            kind or "any": _parse_gpu_count("--quota", gpus) for kind, _, gpus in parts
+        }
     if limit is not None:
         changes["limit"] = None if limit == NONE else _parse_gpu_count("--limit", limit)
     if path:
@@ -65,7 +91,9 @@ def set_project(
 
 def _parse_gpu_count(option: str, text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 10):
-        raise BadInput(f"{option}: {text!r} is not a number of GPUs; use a whole number such as 16, or none")
+        raise BadInput(
+            f"{option}: {text!r} is not a number of GPUs; use a whole number such as 16, or none"
+        )
     return int(text)
 
 
@@ -81,12 +109,18 @@ def list_projects(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     if latest:
         print()
         show.print_table(
-            ["AT", "FOR", "PROJECT", "PREEMPTION"], [[show.format_time(p["at"]), p["job_id"], p["project"], p["message"]] for p in latest]
+            ["AT", "FOR", "PROJECT", "PREEMPTION"],
+            [[show.format_time(p["at"]), p["job_id"], p["project"], p["message"]] for p in latest],
         )
 
 
 @project.command("remove")
-def remove_project(name: ProjectArgument, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def remove_project(
+    name: ProjectArgument,
+    reason: ReasonOption = "",
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Remove a project that has neither jobs nor members. Only for admins."""
     connect(state_dir, reason).remove_project(name)
     if as_json:
@@ -112,7 +146,19 @@ def _print_projects(projects: Sequence[Project]) -> None:
         ]
         for p in projects
     ]
-    columns = ["NAME", "QUOTA", "USED", "BORROWED", "LIMIT", "WEIGHT", "RUNNING", "WAITING", "MAX COST", "UNIX USER", "PATHS"]
+    columns = [
+        "NAME",
+        "QUOTA",
+        "USED",
+        "BORROWED",
+        "LIMIT",
+        "WEIGHT",
+        "RUNNING",
+        "WAITING",
+        "MAX COST",
+        "UNIX USER",
+        "PATHS",
+    ]
     show.print_table(columns, rows, cut=["PATHS"])
     warning = projects[0]["warning"]
     if warning:
@@ -120,4 +166,10 @@ def _print_projects(projects: Sequence[Project]) -> None:
 
 
 def _format_gpus_by_type(gpus: dict[str, int]) -> str | None:
-    return ", ".join(str(count) if gpus.keys() == {"any"} else f"{kind}:{count}" for kind, count in gpus.items()) or None
+    return (
+        ", ".join(
+            str(count) if gpus.keys() == {"any"} else f"{kind}:{count}"
+            for kind, count in gpus.items()
+        )
+        or None
+    )

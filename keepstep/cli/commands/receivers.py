@@ -15,7 +15,11 @@ from keepstep.client.errors import BadInput
 if TYPE_CHECKING:
     from keepstep.schemas import Target
 
-target = typer.Typer(help="Send notices to webhooks, mail and chat. Only for operators.", no_args_is_help=True, rich_markup_mode=None)
+target = typer.Typer(
+    help="Send notices to webhooks, mail and chat. Only for operators.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
 ReceiverArgument = Annotated[str, typer.Argument(help="The target's name.")]
 EVENT = "An event that it gets, such as JobFailed, or all. Repeat it for more."
 
@@ -23,7 +27,9 @@ EVENT = "An event that it gets, such as JobFailed, or all. Repeat it for more."
 @target.command("add")
 def add_target(
     name: ReceiverArgument,
-    project: Annotated[str, typer.Option(help="The project whose notices it gets, or '*' for all.")],
+    project: Annotated[
+        str, typer.Option(help="The project whose notices it gets, or '*' for all.")
+    ],
     event: Annotated[list[str] | None, typer.Option(help=f"{EVENT} Default: all.")] = None,
     reason: ReasonOption = "",
     as_json: AsJson = False,
@@ -31,13 +37,19 @@ def add_target(
 ) -> None:
     """Add a webhook, a mailbox or a chat that gets notices.
 
-    It asks for the URL, or reads it from standard input, because other users could read an argument. For a webhook, it prints the
-    signing secret, this one time.
+    It asks for the URL, or reads it from standard input, because other users could read an
+    argument. For a webhook, it prints the signing secret, this one time.
     """
     client = connect(state_dir, reason)
-    url = (typer.prompt("URL", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline()).strip()
+    url = (
+        typer.prompt("URL", hide_input=True, err=True)
+        if sys.stdin.isatty()
+        else sys.stdin.readline()
+    ).strip()
     if not url:
-        raise BadInput("url: is missing; write it to standard input, or run this command in a terminal")
+        raise BadInput(
+            "url: is missing; write it to standard input, or run this command in a terminal"
+        )
     added = client.add_target(name, project, url, _choose_events(event or ()))
     if as_json:
         show.print_json(added)
@@ -45,7 +57,9 @@ def add_target(
     show.print_line(f"Target {name} is added. Try it with `keepstep target test {name}`.")
     if added["secret"]:
         show.print_facts([("secret", added["secret"])])
-        show.print_remark("KeepStep cannot show this secret again. Your receiver needs it to verify signatures")
+        show.print_remark(
+            "KeepStep cannot show this secret again. Your receiver needs it to verify signatures"
+        )
 
 
 @target.command("list")
@@ -66,7 +80,9 @@ def set_target(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Replace the events that a target gets. To change its URL or project, remove it and add it again."""
+    """Replace the events that a target gets. To change its URL or project, remove it and add it
+    again.
+    """
     changed = connect(state_dir, reason).change_target(name, _choose_events(event))
     if as_json:
         show.print_json(changed)
@@ -75,19 +91,33 @@ def set_target(
 
 
 @target.command("test")
-def send_test(name: ReceiverArgument, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def send_test(
+    name: ReceiverArgument,
+    reason: ReasonOption = "",
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Send a test notice. The exit code is 1 if the receiver does not accept it."""
     result = connect(state_dir, reason).test_target(name)
     if as_json:
         show.print_json(result)
     else:
-        show.print_line(f"Target {name} accepted the test notice." if result["sent"] else f"Target {name} failed: {result['error']}.")
+        show.print_line(
+            f"Target {name} accepted the test notice."
+            if result["sent"]
+            else f"Target {name} failed: {result['error']}."
+        )
     if not result["sent"]:
         raise typer.Exit(1)
 
 
 @target.command("remove")
-def remove_target(name: ReceiverArgument, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def remove_target(
+    name: ReceiverArgument,
+    reason: ReasonOption = "",
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Remove a target, and the notices that wait for it."""
     connect(state_dir, reason).remove_target(name)
     if as_json:
@@ -114,6 +144,13 @@ def _print_receivers(targets: Sequence[Target]) -> None:
         ]
         for t in targets
     ]
-    show.print_table(["NAME", "PROJECT", "SERVICE", "STATUS", "WAITING", "DROPPED", "LAST SENT", "EVENTS"], rows, cut=["EVENTS"])
+    show.print_table(
+        ["NAME", "PROJECT", "SERVICE", "STATUS", "WAITING", "DROPPED", "LAST SENT", "EVENTS"],
+        rows,
+        cut=["EVENTS"],
+    )
     for failed in (t for t in targets if t["last_failed_at"]):
-        show.print_line(f"{failed['name']} last failed at {show.format_time(failed['last_failed_at'])}: {failed['last_error']}")
+        show.print_line(
+            f"{failed['name']} last failed at {show.format_time(failed['last_failed_at'])}: "
+            f"{failed['last_error']}"
+        )

@@ -20,18 +20,36 @@ from keepstep.cli.commands.jobs import (
 from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.client.errors import BadInput
 
-_GPUS = re.compile(r"(?:(?P<types>[^:]+):)?(?P<count>[0-9]{1,9})|(?P<only_types>[^:]*[A-Za-z][^:]*)")
+_GPUS = re.compile(
+    r"(?:(?P<types>[^:]+):)?(?P<count>[0-9]{1,9})|(?P<only_types>[^:]*[A-Za-z][^:]*)"
+)
 
 
 def run(
-    command: Annotated[list[str], typer.Argument(help="Program and arguments. Put `--` first if it shares an option with `run`.")],
+    command: Annotated[
+        list[str],
+        typer.Argument(
+            help="Program and arguments. Put `--` first if it shares an option with `run`."
+        ),
+    ],
     nodes: Annotated[int, typer.Option(min=1, help="Number of nodes.")] = 1,
-    gpus: Annotated[str | None, typer.Option(metavar="[TYPE:]COUNT", help="GPUs on each node, such as 8 or H100:8.")] = None,
-    packages: Annotated[
-        list[str] | None, typer.Option("--with", metavar="PACKAGE", help="Add a package to the node's own. Repeat it for more.")
+    gpus: Annotated[
+        str | None,
+        typer.Option(metavar="[TYPE:]COUNT", help="GPUs on each node, such as 8 or H100:8."),
     ] = None,
-    name: Annotated[str | None, typer.Option(help="Name of the job. Default: the script's.")] = None,
-    framework: Annotated[str | None, typer.Option(help="As in the job spec. Default: the one that the script imports.")] = None,
+    packages: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--with", metavar="PACKAGE", help="Add a package to the node's own. Repeat it for more."
+        ),
+    ] = None,
+    name: Annotated[
+        str | None, typer.Option(help="Name of the job. Default: the script's.")
+    ] = None,
+    framework: Annotated[
+        str | None,
+        typer.Option(help="As in the job spec. Default: the one that the script imports."),
+    ] = None,
     settings: SetOption = None,
     array: ArrayOption = None,
     after: AfterOption = None,
@@ -40,7 +58,8 @@ def run(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Run a command as a job, without a job file. This uploads the current folder, prints the job's id and follows its logs.
+    """Run a command as a job, without a job file. This uploads the current folder, prints the job's
+    id and follows its logs.
 
     For example: keepstep run --nodes 2 --gpus H100:8 --with datasets -- python train.py --lr 0.001
 
@@ -56,7 +75,12 @@ def run(
         raise BadInput(f"command: {error}") from None
     if not command:
         raise BadInput("command: is empty; name a program after `--`")
-    spec: dict[str, Any] = {"name": name, "framework": framework, "command": command, "working_dir": "."}
+    spec: dict[str, Any] = {
+        "name": name,
+        "framework": framework,
+        "command": command,
+        "working_dir": ".",
+    }
     spec["resources"] = {"nodes": nodes} | ({} if gpus is None else parse_gpus(gpus))
     if packages:
         spec["runtime"] = {"packages": packages, "inherit": True}
@@ -67,7 +91,13 @@ def run(
     for field in ("name", "framework"):
         if spec[field] is None:
             del spec[field]
-    submit_and_follow(apply_array_and_after(job_file.read_job_file(spec), array, after), detach, wait_for, as_json, state_dir)
+    submit_and_follow(
+        apply_array_and_after(job_file.read_job_file(spec), array, after),
+        detach,
+        wait_for,
+        as_json,
+        state_dir,
+    )
 
 
 def parse_gpus(text: str) -> dict[str, Any]:
@@ -76,4 +106,6 @@ def parse_gpus(text: str) -> dict[str, Any]:
     if found is None:
         raise BadInput(f"--gpus: must be COUNT or TYPE:COUNT, such as 8 or H100:8, got {text!r}")
     types = found["types"] or found["only_types"]
-    return {"gpus_per_node": int(found["count"] or 1)} | ({"gpu_type": [name.strip() for name in types.split(",")]} if types else {})
+    return {"gpus_per_node": int(found["count"] or 1)} | (
+        {"gpu_type": [name.strip() for name in types.split(",")]} if types else {}
+    )

@@ -1,4 +1,7 @@
-"""study: short trials that answer one question about a job. The server runs them, and these commands only wait."""
+"""study: short trials that answer one question about a job.
+
+The server runs them, and these commands only wait.
+"""
 
 from __future__ import annotations
 
@@ -12,25 +15,41 @@ import typer
 
 from keepstep.cli.commands.job_details import format_settings
 from keepstep.cli.commands.jobs import show_plan_warnings
-from keepstep.cli.commands.options import AsJson, FileArgument, FileOption, StateDir, choose_file, connect
+from keepstep.cli.commands.options import (
+    AsJson,
+    FileArgument,
+    FileOption,
+    StateDir,
+    choose_file,
+    connect,
+)
 from keepstep.cli.commands.reports import HtmlOption, follow_progress, print_report
 from keepstep.cli.output import show
 from keepstep.client.errors import ApiError, BadInput
 
 HELP = """Answer a question about a job with short trials.
 
-A study first says what it may cost. It runs in the server, so it goes on if you close the terminal, and `keepstep report` shows its result
-later. Ctrl-C cancels it."""
+A study first says what it may cost. It runs in the server, so it goes on if you close the terminal,
+and `keepstep report` shows its result later. Ctrl-C cancels it."""
 study = typer.Typer(help=HELP, no_args_is_help=True, rich_markup_mode=None)
 T = TypeVar("T")
 EXIT_CODES = {"differs": 1, "differ": 1, "problem": 1, "unknown": 3}
 
 StepsOption = Annotated[int, typer.Option(min=20, max=10**6, help="Steps of each trial.")]
-MinutesOption = Annotated[float, typer.Option(help="The longest run of each trial. It bounds the cost.")]
-SeedOption = Annotated[int, typer.Option(min=0, max=2**32 - 1, help="The seed of the trials, unless your script sets one.")]
-RepeatsOption = Annotated[int, typer.Option(min=1, max=10, help="How often each variant runs. That shows the noise.")]
+MinutesOption = Annotated[
+    float, typer.Option(help="The longest run of each trial. It bounds the cost.")
+]
+SeedOption = Annotated[
+    int,
+    typer.Option(min=0, max=2**32 - 1, help="The seed of the trials, unless your script sets one."),
+]
+RepeatsOption = Annotated[
+    int, typer.Option(min=1, max=10, help="How often each variant runs. That shows the noise.")
+]
 MetricOption = Annotated[str, typer.Option(help="The metric of `run.step` to compare.")]
-TotalStepsOption = Annotated[int | None, typer.Option(min=1, help="Steps of the full run. Default: success.steps.")]
+TotalStepsOption = Annotated[
+    int | None, typer.Option(min=1, help="Steps of the full run. Default: success.steps.")
+]
 StudyDetachOption = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only say what the study may cost.")]
 
@@ -47,7 +66,9 @@ class _OutputOptions(NamedTuple):
 def resume(
     file: FileArgument = None,
     file_option: FileOption = None,
-    steps: Annotated[int, typer.Option(min=3, max=2000, help="Steps of each trial, 3 to 2000.")] = 100,
+    steps: Annotated[
+        int, typer.Option(min=3, max=2000, help="Steps of each trial, 3 to 2000.")
+    ] = 100,
     seed: SeedOption = 0,
     minutes: MinutesOption = 30,
     html: HtmlOption = None,
@@ -58,13 +79,16 @@ def resume(
 ) -> None:
     """Check that a job resumes exactly.
 
-    Runs the first steps of the job undisturbed, and again with a kill and a suspend. If they differ, a second undisturbed trial shows how
-    much of that is noise.
+    Runs the first steps of the job undisturbed, and again with a kill and a suspend. If they
+    differ, a second undisturbed trial shows how much of that is noise.
 
-    Exit codes: 0 exact, or as close as two undisturbed runs; 1 it differs; 3 the trials cannot be compared; 2 not accepted.
+    Exit codes: 0 exact, or as close as two undisturbed runs; 1 it differs; 3 the trials cannot be
+    compared; 2 not accepted.
     """
     output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
-    _run([choose_file(file, file_option)], output, "resume", steps=steps, seed=seed, minutes=minutes)
+    _run(
+        [choose_file(file, file_option)], output, "resume", steps=steps, seed=seed, minutes=minutes
+    )
 
 
 @study.command()
@@ -72,7 +96,10 @@ def precision(
     file: FileArgument = None,
     file_option: FileOption = None,
     steps: Annotated[int, typer.Option(min=1, max=100_000, help="Steps of each run.")] = 200,
-    tolerance: Annotated[float, typer.Option(help="Largest allowed difference between means of 10 steps, in percent.")] = 2.0,
+    tolerance: Annotated[
+        float,
+        typer.Option(help="Largest allowed difference between means of 10 steps, in percent."),
+    ] = 2.0,
     metric: MetricOption = "loss",
     seed: SeedOption = 0,
     minutes: MinutesOption = 30,
@@ -92,15 +119,29 @@ def precision(
         raise BadInput(f"--tolerance: {tolerance:g} must be a percentage above 0, up to 100; try 2")
     files = [choose_file(file, file_option)]
     output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
-    _run(files, output, "precision", steps=steps, tolerance=tolerance / 100, metric=metric, seed=seed, minutes=minutes)
+    _run(
+        files,
+        output,
+        "precision",
+        steps=steps,
+        tolerance=tolerance / 100,
+        metric=metric,
+        seed=seed,
+        minutes=minutes,
+    )
 
 
 @study.command()
 def scaling(
-    nodes: Annotated[str, typer.Option(metavar="N,N,...", help="The numbers of nodes to try, such as 1,2,4,8.")],
+    nodes: Annotated[
+        str, typer.Option(metavar="N,N,...", help="The numbers of nodes to try, such as 1,2,4,8.")
+    ],
     file: FileArgument = None,
     file_option: FileOption = None,
-    batch: Annotated[str | None, typer.Option(metavar="fixed|grows", help="The global batch, if KeepStep cannot see it.")] = None,
+    batch: Annotated[
+        str | None,
+        typer.Option(metavar="fixed|grows", help="The global batch, if KeepStep cannot see it."),
+    ] = None,
     steps: StepsOption = 100,
     repeats: RepeatsOption = 3,
     total_steps: TotalStepsOption = None,
@@ -113,7 +154,8 @@ def scaling(
 ) -> None:
     """Find out how many nodes pay off.
 
-    Shows throughput, speed-up, efficiency, time to finish and cost for each size, and recommends one.
+    Shows throughput, speed-up, efficiency, time to finish and cost for each size, and recommends
+    one.
 
     Exit codes: 0 it has an answer; 3 it has none; 2 not accepted.
     """
@@ -131,12 +173,33 @@ def scaling(
 @study.command()
 def compare(
     files: Annotated[list[Path], typer.Argument(help="2 to 8 job files that solve the same task.")],
-    until: Annotated[str | None, typer.Option(metavar="METRIC=VALUE", help="The target, such as loss=2.0. Default: only speed.")] = None,
-    steps: Annotated[int | None, typer.Option(min=20, help="The most steps of each trial. Default: 100, or 10000 with --until.")] = None,
-    hours: Annotated[str | None, typer.Option(metavar="H,H,...", help="Hours of people's work that each job would need.")] = None,
+    until: Annotated[
+        str | None,
+        typer.Option(
+            metavar="METRIC=VALUE", help="The target, such as loss=2.0. Default: only speed."
+        ),
+    ] = None,
+    steps: Annotated[
+        int | None,
+        typer.Option(
+            min=20, help="The most steps of each trial. Default: 100, or 10000 with --until."
+        ),
+    ] = None,
+    hours: Annotated[
+        str | None,
+        typer.Option(metavar="H,H,...", help="Hours of people's work that each job would need."),
+    ] = None,
     wage: Annotated[float | None, typer.Option(help="The cost of one such hour.")] = None,
-    total_steps: Annotated[int | None, typer.Option(min=1, help="Steps of the first job's full run. Default: success.steps.")] = None,
-    same_batch: Annotated[bool, typer.Option("--same-batch", help="All jobs have one global batch, if KeepStep cannot see it.")] = False,
+    total_steps: Annotated[
+        int | None,
+        typer.Option(min=1, help="Steps of the first job's full run. Default: success.steps."),
+    ] = None,
+    same_batch: Annotated[
+        bool,
+        typer.Option(
+            "--same-batch", help="All jobs have one global batch, if KeepStep cannot see it."
+        ),
+    ] = False,
     repeats: RepeatsOption = 3,
     seed: SeedOption = 0,
     minutes: MinutesOption = 30,
@@ -148,14 +211,20 @@ def compare(
 ) -> None:
     """Compare frameworks or settings on one task.
 
-    Measures each job's start, speed, way to the target and recovery from a real kill. Then prices the same work in each, and names the job
-    whose full run costs least. Without --total-steps and success.steps, that run ends at the target.
+    Measures each job's start, speed, way to the target and recovery from a real kill. Then prices
+    the same work in each, and names the job whose full run costs least. Without --total-steps and
+    success.steps, that run ends at the target.
 
     Exit codes: 0 it has an answer, which may be a tie; 3 it has none; 2 not accepted.
     """
     if not 2 <= len(files) <= 8:
         raise BadInput(f"FILES: give 2 to 8 job files, not {len(files)}")
-    options: dict[str, Any] = {"steps": steps or (10_000 if until else 100), "repeats": repeats, "total_steps": total_steps, "wage": wage}
+    options: dict[str, Any] = {
+        "steps": steps or (10_000 if until else 100),
+        "repeats": repeats,
+        "total_steps": total_steps,
+        "wage": wage,
+    }
     if until is not None:
         metric, _, value = until.rpartition("=")
         if not metric or "," in value:
@@ -163,7 +232,14 @@ def compare(
         options |= {"metric": metric, "until": _parse_numbers("--until", value, float)[0]}
     options["batch"] = "fixed" if same_batch else None
     options["hours"] = _parse_numbers("--hours", hours, float) if hours else []
-    _run(files, _OutputOptions(html, detach, dry_run, as_json, state_dir), "compare", seed=seed, minutes=minutes, **options)
+    _run(
+        files,
+        _OutputOptions(html, detach, dry_run, as_json, state_dir),
+        "compare",
+        seed=seed,
+        minutes=minutes,
+        **options,
+    )
 
 
 @study.command()
@@ -183,21 +259,32 @@ def preflight(
 ) -> None:
     """Go through the checklist before a long run.
 
-    Checks data loading, small files, bandwidth, latency, the checkpoint interval, resume, mixed precision and memory for snapshots.
-    Answers yes or no, with a range for time and cost.
+    Checks data loading, small files, bandwidth, latency, the checkpoint interval, resume, mixed
+    precision and memory for snapshots. Answers yes or no, with a range for time and cost.
 
     Exit codes: 0 yes, perhaps with warnings; 1 no; 3 the job did not run; 2 not accepted.
     """
     files = [choose_file(file, file_option)]
     output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
-    _run(files, output, "preflight", steps=steps, repeats=repeats, metric=metric, total_steps=total_steps, minutes=minutes)
+    _run(
+        files,
+        output,
+        "preflight",
+        steps=steps,
+        repeats=repeats,
+        metric=metric,
+        total_steps=total_steps,
+        minutes=minutes,
+    )
 
 
 def _parse_numbers(option: str, text: str, kind: Callable[[str], T]) -> list[T]:
     with suppress(ValueError):
         if all(abs(float(part)) < 1e300 for part in text.split(",")):
             return [kind(part) for part in text.split(",")]
-    raise BadInput(f"{option}: {text!r} must have {'whole ' * (kind is int)}numbers, with commas between them")
+    raise BadInput(
+        f"{option}: {text!r} must have {'whole ' * (kind is int)}numbers, with commas between them"
+    )
 
 
 def _run(files: Sequence[Path], output: _OutputOptions, kind: str, **options: Any) -> None:
@@ -212,8 +299,14 @@ def _run(files: Sequence[Path], output: _OutputOptions, kind: str, **options: An
         return
     show.print_remark(f"{plan['caveat']}.")
     asked: list[int] = []  # to cancel. That must wait until we know the study's id
-    handled = [number for number in (signal.SIGINT, signal.SIGTERM) if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, lambda number, _: asked.append(number)) for number in handled}
+    handled = [
+        number
+        for number in (signal.SIGINT, signal.SIGTERM)
+        if signal.getsignal(number) is not signal.SIG_IGN
+    ]
+    before = {
+        number: signal.signal(number, lambda number, _: asked.append(number)) for number in handled
+    }
     try:
         job = client.submit(wanted)
         if not output.detach:

@@ -30,7 +30,12 @@ ALARM_LINES = 5
 
 
 def top(
-    once: Annotated[bool, typer.Option("--once", help="Print everything once. That is the default outside of a terminal.")] = False,
+    once: Annotated[
+        bool,
+        typer.Option(
+            "--once", help="Print everything once. That is the default outside of a terminal."
+        ),
+    ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -60,21 +65,40 @@ def top(
 def _read(client: Client) -> dict[str, Any]:
     # A job may change its state between two calls.
     jobs = {job["id"]: job for state in ACTIVE for job in client.list(state)}
-    return {"nodes": client.nodes(), "jobs": list(jobs.values()), "alarms": client.cluster()["alarms"]}
+    return {
+        "nodes": client.nodes(),
+        "jobs": list(jobs.values()),
+        "alarms": client.cluster()["alarms"],
+    }
 
 
-def _draw(nodes: Sequence[Node], jobs: Sequence[Job], alarms: Sequence[Alarm], height: int = sys.maxsize) -> None:
+def _draw(
+    nodes: Sequence[Node], jobs: Sequence[Job], alarms: Sequence[Alarm], height: int = sys.maxsize
+) -> None:
     nodes = sorted(nodes, key=lambda n: n["status"] == "healthy")
     rows = max(2, height - OTHER_LINES - ALARM_LINES * len(alarms))
     shown = nodes[: max(rows // 2, rows - len(jobs))]
     show.print_facts(
-        [("nodes", _format_counts(n["status"] for n in nodes)), ("jobs", _format_counts(job["state"].lower() for job in jobs))]
+        [
+            ("nodes", _format_counts(n["status"] for n in nodes)),
+            ("jobs", _format_counts(job["state"].lower() for job in jobs)),
+        ]
     )
     print_cluster_warnings(nodes, alarms)
     print()
     show.print_table(
         ["NODE", "STATUS", "FOR", "JOBS", "CPU", "MEM", "GPU", "WHY"],
-        [[n["name"], n["status"], show.format_age(n["since"]), len(n["jobs"]), *_format_load(n), n["why"]] for n in shown],
+        [
+            [
+                n["name"],
+                n["status"],
+                show.format_age(n["since"]),
+                len(n["jobs"]),
+                *_format_load(n),
+                n["why"],
+            ]
+            for n in shown
+        ],
         cut=("WHY",),
     )
     if any(n["why"] for n in nodes):
@@ -83,7 +107,10 @@ def _draw(nodes: Sequence[Node], jobs: Sequence[Job], alarms: Sequence[Alarm], h
         print()
         show.print_table(
             ["JOB", "NAME", "STATE", "REASON", "STEP", "RESTARTS"],
-            [[j["id"], j["name"], j["state"], j["reason"], j["step"], j["restarts"]] for j in jobs[: rows - len(shown)]],
+            [
+                [j["id"], j["name"], j["state"], j["reason"], j["step"], j["restarts"]]
+                for j in jobs[: rows - len(shown)]
+            ],
             cut=("NAME", "REASON"),
         )
 
@@ -98,5 +125,9 @@ def _format_load(node: Node) -> list[str | None]:
     if usage is None:
         return [None] * 3
     gpus = [gpu["busy_percent"] for gpu in usage["gpus"] if gpu["busy_percent"] is not None]
-    percents = usage["cpu_percent"], usage["memory_percent"], sum(gpus) / len(gpus) if gpus else None
+    percents = (
+        usage["cpu_percent"],
+        usage["memory_percent"],
+        sum(gpus) / len(gpus) if gpus else None,
+    )
     return [None if percent is None else f"{percent:.0f}%" for percent in percents]

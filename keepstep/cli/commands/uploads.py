@@ -22,15 +22,20 @@ DOING = {"reading": "Reading", "sending": "Sending", "waiting": "Waiting for the
 
 
 def upload(
-    path: Annotated[Path | None, typer.Argument(metavar="[PATH]", help="The folder or file to send.")] = None,
+    path: Annotated[
+        Path | None, typer.Argument(metavar="[PATH]", help="The folder or file to send.")
+    ] = None,
     listing: Annotated[bool, typer.Option("--list", help="Only list the uploads.")] = False,
-    delete: Annotated[str | None, typer.Option(metavar="ID", help="Only delete this upload.")] = None,
+    delete: Annotated[
+        str | None, typer.Option(metavar="ID", help="Only delete this upload.")
+    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Send a folder of data to the server, for `inputs`.
 
-    If the upload is interrupted, run the same command again to continue. An upload stays until you delete it.
+    If the upload is interrupted, run the same command again to continue. An upload stays until you
+    delete it.
     """
     if (path is not None) + listing + (delete is not None) != 1:
         raise BadInput("give exactly one of PATH, --list and --delete")
@@ -45,7 +50,8 @@ def upload(
     else:
         sent = _send(client, path)
         show.print_remark(
-            f"Stored {sent['files']} file{'s' * (sent['files'] != 1)}, {format_bytes(sent['bytes'])}. Add this to your job file:"
+            f"Stored {sent['files']} file{'s' * (sent['files'] != 1)}, "
+            f"{format_bytes(sent['bytes'])}. Add this to your job file:"
         )
         print(f'inputs: {{"{sent["id"].rpartition("-")[0]}": "{sent["input"]}"}}')
 
@@ -54,8 +60,18 @@ def _send(client: Client, path: Path) -> Upload:
     from rich import progress  # slow to import
     from rich.console import Console
 
-    columns = (progress.BarColumn(), progress.DownloadColumn(True), progress.TransferSpeedColumn(), progress.TimeRemainingColumn())
-    bar = progress.Progress("{task.description}", *columns, console=Console(file=raw_stream(sys.stderr)), disable=not sys.stderr.isatty())
+    columns = (
+        progress.BarColumn(),
+        progress.DownloadColumn(True),
+        progress.TransferSpeedColumn(),
+        progress.TimeRemainingColumn(),
+    )
+    bar = progress.Progress(
+        "{task.description}",
+        *columns,
+        console=Console(file=raw_stream(sys.stderr)),
+        disable=not sys.stderr.isatty(),
+    )
     task = bar.add_task("")
     shown = ""
 
@@ -65,7 +81,9 @@ def _send(client: Client, path: Path) -> Upload:
             shown = doing
             bar.reset(task, description=DOING[doing], completed=done, total=total)
             if bar.disable:
-                show.print_remark(f"{DOING[doing]}: {format_bytes(done)} of {format_bytes(total)} done")
+                show.print_remark(
+                    f"{DOING[doing]}: {format_bytes(done)} of {format_bytes(total)} done"
+                )
         bar.update(task, completed=done)
 
     with bar:
@@ -78,5 +96,14 @@ def _list(client: Client, as_json: bool) -> None:
         show.print_json_items(items)
         return
     states = {True: "complete", False: "incomplete"}
-    rows = [[u["input"], u["files"], format_bytes(u["bytes"]), states[u["complete"]], show.format_age(u["updated_at"])] for u in items]
+    rows = [
+        [
+            u["input"],
+            u["files"],
+            format_bytes(u["bytes"]),
+            states[u["complete"]],
+            show.format_age(u["updated_at"]),
+        ]
+        for u in items
+    ]
     show.print_table(["INPUT", "FILES", "SIZE", "STATE", "AGE"], rows)

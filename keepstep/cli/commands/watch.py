@@ -26,19 +26,42 @@ FEW_INCIDENTS = 10  # more get a summary
 
 def logs(
     job: JobRef,
-    follow: Annotated[bool, typer.Option("-f", "--follow", help="Keep printing until the job ends. Ctrl-C stops following.")] = False,
+    follow: Annotated[
+        bool,
+        typer.Option(
+            "-f", "--follow", help="Keep printing until the job ends. Ctrl-C stops following."
+        ),
+    ] = False,
     rank: RankOption = None,
-    generation: Annotated[int | None, typer.Option(min=0, help="Show only this generation. Default: all of the newest attempt.")] = None,
+    generation: Annotated[
+        int | None,
+        typer.Option(min=0, help="Show only this generation. Default: all of the newest attempt."),
+    ] = None,
     tail: Annotated[
         int | None,
-        typer.Option(min=0, max=10000, help="Show only the last N lines of each rank, including lines from before a restart.", metavar="N"),
+        typer.Option(
+            min=0,
+            max=10000,
+            help="Show only the last N lines of each rank, including lines from before a restart.",
+            metavar="N",
+        ),
     ] = None,
     timestamps: Annotated[
-        bool, typer.Option("-t", "--timestamps", help="Begin each line with its local time, or with UTC in JSON.")
+        bool,
+        typer.Option(
+            "-t", "--timestamps", help="Begin each line with its local time, or with UTC in JSON."
+        ),
     ] = False,
-    preparation: Annotated[bool, typer.Option("--preparation", help="Show how the nodes prepared the job, not its ranks.")] = False,
+    preparation: Annotated[
+        bool,
+        typer.Option("--preparation", help="Show how the nodes prepared the job, not its ranks."),
+    ] = False,
     raw: Annotated[
-        bool, typer.Option("--raw", help="Print all escape sequences, not only colors. They can manipulate your terminal.")
+        bool,
+        typer.Option(
+            "--raw",
+            help="Print all escape sequences, not only colors. They can manipulate your terminal.",
+        ),
     ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -47,14 +70,19 @@ def logs(
     client = connect(state_dir)
     found = client.get(job)
     if preparation and (follow or timestamps or (rank, generation, tail) != (None, None, None)):
-        raise typer.BadParameter("prints one whole log; leave out the options that select lines", param_hint="--preparation")
+        raise typer.BadParameter(
+            "prints one whole log; leave out the options that select lines",
+            param_hint="--preparation",
+        )
     if follow:
         follow_log(client, found, rank, generation, tail, as_json, raw, timestamps)
         return
     if rank is None and found["world_size"] == 1:
         rank = 0  # a single rank needs no labels
     chunks = (
-        iter([client.preparation_log(found["id"])]) if preparation else client.stream_logs(found["id"], rank, generation, tail, timestamps)
+        iter([client.preparation_log(found["id"])])
+        if preparation
+        else client.stream_logs(found["id"], rank, generation, tail, timestamps)
     )
     if as_json:
         show.print_json({"text": "".join(chunks)})
@@ -66,15 +94,27 @@ def logs(
         empty = empty and not chunk
     log.end()
     if empty and tail != 0:
-        show.print_remark(f"no output found; {found['id']} is {found['state']}: {show.format_message(found) or found['reason']}")
+        show.print_remark(
+            f"no output found; {found['id']} is {found['state']}: "
+            f"{show.format_message(found) or found['reason']}"
+        )
     elif found["restarts"] and generation is None and found["state"] != "SUCCEEDED":
-        show.print_remark(f"this job has restarted, so errors above may be old; see `keepstep incidents {found['id']}`")
+        show.print_remark(
+            "this job has restarted, so errors above may be old; "
+            f"see `keepstep incidents {found['id']}`"
+        )
     if found["attempt"] > 1 and (generation, tail) == (None, None) and not preparation:
-        show.print_remark(f"this is only attempt {found['attempt']}; for earlier output, add `--generation N`, which counts from 0")
+        show.print_remark(
+            f"this is only attempt {found['attempt']}; "
+            "for earlier output, add `--generation N`, which counts from 0"
+        )
 
 
 def _in_local_time(chunks: Iterator[str]) -> Iterator[str]:
-    """Convert the time at the start of each line. A chunk may end within a line, but the last one does not."""
+    """Convert the time at the start of each line.
+
+    A chunk may end within a line, but the last one does not.
+    """
     rest = ""
     for chunk in chunks:
         lines, newline, rest = (rest + chunk).rpartition("\n")
@@ -83,7 +123,12 @@ def _in_local_time(chunks: Iterator[str]) -> Iterator[str]:
 
 def events(
     job: JobRef,
-    follow: Annotated[bool, typer.Option("-f", "--follow", help="Keep printing until the job ends. Ctrl-C stops following.")] = False,
+    follow: Annotated[
+        bool,
+        typer.Option(
+            "-f", "--follow", help="Keep printing until the job ends. Ctrl-C stops following."
+        ),
+    ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -98,14 +143,27 @@ def events(
     else:
         show.print_table(
             ["AT", "REASON", "GEN", "MESSAGE"],
-            [[show.format_time(e["at"]), e["reason"], e["generation"], mark_source(e["message"], e["source"])] for e in sort_events(items)],
+            [
+                [
+                    show.format_time(e["at"]),
+                    e["reason"],
+                    e["generation"],
+                    mark_source(e["message"], e["source"]),
+                ]
+                for e in sort_events(items)
+            ],
         )
 
 
-StacksOption = Annotated[bool, typer.Option("--stacks", help="Also show the Python stacks that were captured during hangs.")]
+StacksOption = Annotated[
+    bool,
+    typer.Option("--stacks", help="Also show the Python stacks that were captured during hangs."),
+]
 
 
-def incidents(job: JobRef, stacks: StacksOption = False, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def incidents(
+    job: JobRef, stacks: StacksOption = False, as_json: AsJson = False, state_dir: StateDir = None
+) -> None:
     """Show a job's failures and recoveries, oldest first."""
     items = connect(state_dir).incidents(job)
     if as_json:
@@ -131,7 +189,9 @@ def incidents(job: JobRef, stacks: StacksOption = False, as_json: AsJson = False
         ("RANK", "LOST", "TOOK", "RESUME", "ACTION", "FROM", "MESSAGE", "CLASS"),
     )
     if not items:
-        show.print_remark("No incidents. `keepstep events JOB` also shows planned restarts, such as for a reboot.")
+        show.print_remark(
+            "No incidents. `keepstep events JOB` also shows planned restarts, such as for a reboot."
+        )
     elif "MESSAGE" not in shown:
         print()
         show.print_line(f"Newest: {mark_source(items[-1]['message'])}")
@@ -140,7 +200,9 @@ def incidents(job: JobRef, stacks: StacksOption = False, as_json: AsJson = False
     for incident in [i for i in items if i.get("verification")][-1:]:
         show.print_line(_describe_verification(incident))
     for incident in [i for i in items if i.get("advice")][-1:]:  # an older server gives none
-        show.print_line(f"After the failure in generation {incident['generation']}: {incident['advice']}")
+        show.print_line(
+            f"After the failure in generation {incident['generation']}: {incident['advice']}"
+        )
     for text in show.format_warnings([warning for i in items for warning in i["warnings"]]):
         show.print_line(text)
     if len(items) > FEW_INCIDENTS:
@@ -181,7 +243,20 @@ def ranks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
     else:
         role = ["role"] if any(r["role"] for r in items) else []
         show.print_table(
-            ["RANK", *map(str.upper, role), "STATE", "PHASE", "STEP", "STEP S", "WORK S", "PID", "NODE", "GEN", "EXIT", "SIGNAL"],
+            [
+                "RANK",
+                *map(str.upper, role),
+                "STATE",
+                "PHASE",
+                "STEP",
+                "STEP S",
+                "WORK S",
+                "PID",
+                "NODE",
+                "GEN",
+                "EXIT",
+                "SIGNAL",
+            ],
             [
                 [
                     r["rank"],
@@ -214,11 +289,16 @@ def _describe_verification(incident: Incident) -> str:
 def _summarize(items: Sequence[Incident]) -> None:
     """Print the incidents by cause, and whether all have ended well."""
     causes = Counter(i["cause"] for i in items).most_common()
-    groups = {cause: [i for i in items if i["cause"] == cause] for cause, _ in causes} | {"all": [*items]}
+    groups = {cause: [i for i in items if i["cause"] == cause] for cause, _ in causes} | {
+        "all": [*items]
+    }
     print()
     show.print_table(
         ["CAUSE", "COUNT", "LOST", "TOOK", "MOST ON"],
-        [[cause, len(each), _lost_steps(each), _lost_time(each), _most_blamed(each)] for cause, each in groups.items()],
+        [
+            [cause, len(each), _lost_steps(each), _lost_time(each), _most_blamed(each)]
+            for cause, each in groups.items()
+        ],
     )
     if items[-1]["recovered_at"] is None:
         show.print_line("The job has not recovered from the last one. `keepstep get JOB` says why.")
@@ -229,7 +309,12 @@ def _summarize(items: Sequence[Incident]) -> None:
 
 
 def _most_blamed(items: Sequence[Incident]) -> str:
-    return "".join(f"{name} ({count})" for name, count in Counter(filter(None, (i["blamed_node_name"] for i in items))).most_common(1))
+    return "".join(
+        f"{name} ({count})"
+        for name, count in Counter(
+            filter(None, (i["blamed_node_name"] for i in items))
+        ).most_common(1)
+    )
 
 
 def _lost_steps(items: Sequence[Incident]) -> str | None:
@@ -241,9 +326,17 @@ def _lost_steps(items: Sequence[Incident]) -> str | None:
 
 def _lost_time(items: Sequence[Incident]) -> str | None:
     """Incidents of one outage end together, so only the longest counts."""
-    known = sorted((i["recovery_seconds"], i["recovered_at"]) for i in items if i["recovery_seconds"] is not None)
+    known = sorted(
+        (i["recovery_seconds"], i["recovered_at"])
+        for i in items
+        if i["recovery_seconds"] is not None
+    )
     outages = {end: seconds for seconds, end in known}
-    return f"{_lower_bound_prefix(items, len(known))}{format_duration(sum(outages.values()))}" if known else None
+    return (
+        f"{_lower_bound_prefix(items, len(known))}{format_duration(sum(outages.values()))}"
+        if known
+        else None
+    )
 
 
 def _lower_bound_prefix(items: Sequence[Incident], known: int) -> str:

@@ -32,12 +32,22 @@ def follow_logs(
     raw: bool = False,
     timestamps: bool = False,
 ) -> str:
-    """Print new log lines until the job ends, and return its final state. Ctrl-C exits with code 130; the job keeps running."""
-    screen = _LogScreen(prefixed=rank is None and job["world_size"] > 1, timed=timestamps, log=LogPrinter(raw))
+    """Print new log lines until the job ends, and return its final state.
+
+    Ctrl-C exits with code 130; the job keeps running.
+    """
+    screen = _LogScreen(
+        prefixed=rank is None and job["world_size"] > 1, timed=timestamps, log=LogPrinter(raw)
+    )
     state = ""
     with _detach_on_interrupt("logs", job):
         for event in client.follow_logs(job, rank, generation, tail, _remark_outage):
-            _print(event, screen, as_json, _fetch_ended_job(client, job) if event.kind == "end" else None)
+            _print(
+                event,
+                screen,
+                as_json,
+                _fetch_ended_job(client, job) if event.kind == "end" else None,
+            )
             state = event.data.get("state", state)
     return state
 
@@ -68,12 +78,17 @@ def _fetch_ended_job(client: Client, job: Job) -> Job | None:
     try:
         return client.get(job["id"])
     except ClientError as error:  # the exit code must still be that of the job
-        show.print_remark(f"could not check the job for warnings; run `keepstep get {job['id']}`: {error}")
+        show.print_remark(
+            f"could not check the job for warnings; run `keepstep get {job['id']}`: {error}"
+        )
         return None
 
 
 def _remark_outage(error: ServerDown) -> None:
-    show.print_remark(f"connection lost, trying again (Ctrl-C stops following; the job keeps running): {error.what}")
+    show.print_remark(
+        "connection lost, trying again (Ctrl-C stops following; "
+        f"the job keeps running): {error.what}"
+    )
 
 
 @contextmanager
@@ -81,7 +96,10 @@ def _detach_on_interrupt(what: str, job: Job) -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        show.print_remark(f"\nstopped following; the job keeps running. To follow it again: `keepstep {what} -f {job['id']}`")
+        show.print_remark(
+            "\nstopped following; the job keeps running. "
+            f"To follow it again: `keepstep {what} -f {job['id']}`"
+        )
         raise typer.Exit(show.INTERRUPTED) from None
 
 
@@ -114,7 +132,11 @@ class _LogScreen:
         self._generation = generation
         if self._bar_shown:
             raw_stream(sys.stdout).write(ERASE)
-        line = label_line(text, rank if self._prefixed else None, (format_log_time(at) if at else NO_TIME) if self._timed else None)
+        line = label_line(
+            text,
+            rank if self._prefixed else None,
+            (format_log_time(at) if at else NO_TIME) if self._timed else None,
+        )
         self.log.write(line)
         sys.stdout.flush()
         self._bar_shown = line.endswith("\r") and sys.stdout.isatty()
@@ -122,11 +144,17 @@ class _LogScreen:
 
 def _print(event: StreamEvent, screen: _LogScreen, as_json: bool, ended: Job | None) -> None:
     if as_json:
-        remarks = {name: value for name, value in (ended or {}).items() if name in ("warnings", "next_step") and value}
+        remarks = {
+            name: value
+            for name, value in (ended or {}).items()
+            if name in ("warnings", "next_step") and value
+        }
         show.print_json({"event": event.kind, **event.data, **remarks})
         sys.stdout.flush()
     elif event.kind == "log":
-        screen.show(event.data["rank"], event.data["generation"], event.data.get("at"), event.data["text"])
+        screen.show(
+            event.data["rank"], event.data["generation"], event.data.get("at"), event.data["text"]
+        )
     elif event.kind == "job":
         screen.show_job(event.data)
     elif event.kind == "end":

@@ -1,6 +1,7 @@
 """Prints results: tables for people, JSON for programs.
 
-Invariants: text from users is never interpreted as markup or control characters; results go to stdout, remarks to stderr.
+Invariants: text from users is never interpreted as markup or control characters; results go to
+stdout, remarks to stderr.
 """
 
 from __future__ import annotations
@@ -13,7 +14,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, TextIO
 
-from keepstep.cli.output.layout import GAP, INDENT, TableLayout, choose_columns, longest_word_width, wrap_text
+from keepstep.cli.output.layout import (
+    GAP,
+    INDENT,
+    TableLayout,
+    choose_columns,
+    longest_word_width,
+    wrap_text,
+)
 from keepstep.cli.output.terminal import RESET, escape_controls, raw_stream
 from keepstep.common.formatting.units import format_bytes, format_duration
 from keepstep.reasons import CONTROL, RECURRING, mark_source
@@ -29,8 +37,22 @@ TIMED_OUT = 4
 DEFAULT_WIDTH = 80  # of a terminal that does not report its width
 INTERRUPTED = 130
 MAX_LEFT_OUT = 5  # largest files and folders to list that are not uploaded
-COLORS = {"RUNNING": "green", "SUCCEEDED": "green", "FAILED": "red", "RECOVERING": "yellow", "CANCELLING": "yellow", "SUSPENDED": "blue"}
-COLORS |= {"healthy": "green", "warning": "yellow", "cordoned": "red", "draining": "red", "drained": "red", "lost": "red"}
+COLORS = {
+    "RUNNING": "green",
+    "SUCCEEDED": "green",
+    "FAILED": "red",
+    "RECOVERING": "yellow",
+    "CANCELLING": "yellow",
+    "SUSPENDED": "blue",
+}
+COLORS |= {
+    "healthy": "green",
+    "warning": "yellow",
+    "cordoned": "red",
+    "draining": "red",
+    "drained": "red",
+    "lost": "red",
+}
 
 
 def print_json(value: Any, file: TextIO | None = None) -> None:
@@ -45,11 +67,15 @@ def print_json_items(items: Iterable[Any]) -> None:
     print_json({"items": list(items), "next_cursor": None})
 
 
-def print_csv(columns: Sequence[str], rows: Iterable[Iterable[Any]], file: TextIO | None = None) -> None:
+def print_csv(
+    columns: Sequence[str], rows: Iterable[Iterable[Any]], file: TextIO | None = None
+) -> None:
     """Print one line per row, by default to stdout. None becomes an empty cell."""
     print(",".join(columns), file=file)
     writer = csv.writer(file or sys.stdout, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
-    writer.writerows([_csv_text(value) if isinstance(value, str) else value for value in row] for row in rows)
+    writer.writerows(
+        [_csv_text(value) if isinstance(value, str) else value for value in row] for row in rows
+    )
 
 
 def _csv_text(text: str) -> str:
@@ -66,7 +92,11 @@ def print_remark(text: str) -> None:
     """Print a remark to stderr."""
     if sys.stderr.isatty():
         raw_stream(sys.stderr).write(RESET)  # a rank's output may have left a color on
-    print("\n".join(wrap_text(escape_controls(text), _width(sys.stderr), INDENT)), file=sys.stderr, flush=True)
+    print(
+        "\n".join(wrap_text(escape_controls(text), _width(sys.stderr), INDENT)),
+        file=sys.stderr,
+        flush=True,
+    )
 
 
 def print_line(text: str) -> None:
@@ -74,17 +104,27 @@ def print_line(text: str) -> None:
     print("\n".join(wrap_text(escape_controls(text), _width(sys.stdout), INDENT)))
 
 
-def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]], cut: Iterable[str] = ()) -> None:
-    """Print a table. None becomes a dash. Columns in ``cut`` may be shortened on a narrow terminal."""
+def print_table(
+    columns: Sequence[str], rows: Iterable[Sequence[Any]], cut: Iterable[str] = ()
+) -> None:
+    """Print a table.
+
+    None becomes a dash. Columns in ``cut`` may be shortened on a narrow terminal.
+    """
     texts = [[escape_controls(format_cell(value)) for value in row] for row in rows]
     grid = TableLayout(columns, texts, _width(sys.stdout), [*cut])
     _print([(text, "bold") for text in line] for line in grid.lines(columns))
     _print([(text, _style(text)) for text in line] for row in texts for line in grid.lines(row))
 
 
-def print_listing(columns: Sequence[str], rows: Iterable[Sequence[Any]], optional: Sequence[str]) -> list[str]:
-    """Print a table with one line per row, and return the columns that it shows. A narrow terminal leaves out ``optional`` columns, of
-    which the first is the most important."""
+def print_listing(
+    columns: Sequence[str], rows: Iterable[Sequence[Any]], optional: Sequence[str]
+) -> list[str]:
+    """Print a table with one line per row, and return the columns that it shows.
+
+    A narrow terminal leaves out ``optional`` columns, of
+    which the first is the most important.
+    """
     texts = [[escape_controls(format_cell(value)) for value in row] for row in rows]
     kept = choose_columns(columns, texts, _width(sys.stdout), optional)
     shown = [columns[at] for at in kept]
@@ -102,7 +142,12 @@ def print_facts(pairs: Iterable[tuple[str, Any]]) -> None:
         room = width and width - (longest if beside else INDENT)
         indent = longest if beside else INDENT
         first, *rest = wrap_text(text, room) if beside else ["", *wrap_text(text, room)]
-        _print([[(name.ljust(longest), "bold"), (first, _style(text))], *([(" " * indent + line, "")] for line in rest)])
+        _print(
+            [
+                [(name.ljust(longest), "bold"), (first, _style(text))],
+                *([(" " * indent + line, "")] for line in rest),
+            ]
+        )
 
 
 def open_console() -> Console:
@@ -127,7 +172,9 @@ def _print(lines: Iterable[list[tuple[str, str]]]) -> None:
 
 
 def _width(stream: TextIO) -> int | None:
-    """Return the width of the terminal in columns, or None if the stream is a file or pipe, where lines must stay whole."""
+    """Return the width of the terminal in columns, or None if the stream is a file or pipe, where
+    lines must stay whole.
+    """
     if not stream.isatty():
         return None
     try:
@@ -158,7 +205,10 @@ def parse_time(at: str) -> datetime:
 
 
 def format_time(at: str | None) -> str | None:
-    """Format an API time in the local time zone, such as `Nov 30 22:01:02`. Other years than this one are named."""
+    """Format an API time in the local time zone, such as `Nov 30 22:01:02`.
+
+    Other years than this one are named.
+    """
     if at is None:
         return None
     time = parse_time(at).astimezone()
@@ -185,11 +235,19 @@ def print_closing_remarks(job: Job) -> None:
 
 
 def print_upload_summary(summary: dict[str, Any]) -> None:
-    """Print what is uploaded of a working directory, and the largest files and folders that are not."""
+    """Print what is uploaded of a working directory, and the largest files and folders that are
+    not.
+    """
     files = summary["files"]
-    print_remark(f"upload: {files} file{'' if files == 1 else 's'}, {format_bytes(summary['bytes'])}")
+    print_remark(
+        f"upload: {files} file{'' if files == 1 else 's'}, {format_bytes(summary['bytes'])}"
+    )
     for item in summary["left_out"][:MAX_LEFT_OUT]:
-        print_remark(f"left out: {item['path']}, {'at least ' if item['at_least'] else ''}{format_bytes(item['bytes'])}: {item['rule']}")
+        print_remark(
+            f"left out: {item['path']}, "
+            f"{'at least ' if item['at_least'] else ''}{format_bytes(item['bytes'])}: "
+            f"{item['rule']}"
+        )
     more = summary["left_out_count"] - MAX_LEFT_OUT
     if more > 0:
         print_remark(f"left out: {more} more")
@@ -206,7 +264,9 @@ def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
         reason = warning["reason"]
         text = format_event(warning)
         if reason in RECURRING:
-            texts[reason] = f"{text} ({format_time(warning['at'])}{', and earlier' * (reason in texts)})"
+            texts[reason] = (
+                f"{text} ({format_time(warning['at'])}{', and earlier' * (reason in texts)})"
+            )
         else:
             texts[text] = text
     return [*texts.values()]
@@ -218,7 +278,10 @@ def format_message(job: Mapping[str, Any]) -> str:
 
 
 def format_protection(job: Mapping[str, Any]) -> str:
-    """Return the level, and below snapshots also its cost, reason and remedy. Empty until it is known, and from an older server."""
+    """Return the level, and below snapshots also its cost, reason and remedy.
+
+    Empty until it is known, and from an older server.
+    """
     level: str = job.get("protection") or ""
     if level in ("", "snapshots"):
         return level

@@ -1,7 +1,9 @@
-"""Escapes control characters in text from jobs, files and servers, which could otherwise manipulate the terminal.
+"""Escapes control characters in text from jobs, files and servers, which could otherwise manipulate
+the terminal.
 
-Invariant: after ``guard_streams``, everything printed to stdout and stderr is escaped. Two outputs bypass it: the streams that
-``raw_stream`` returns, for KeepStep's own control characters, and logs, which keep their colors.
+Invariant: after ``guard_streams``, everything printed to stdout and stderr is escaped. Two outputs
+bypass it: the streams that ``raw_stream`` returns, for KeepStep's own control characters, and logs,
+which keep their colors.
 """
 
 from __future__ import annotations
@@ -18,13 +20,21 @@ LONGEST_SEQUENCE = 4096  # characters; a longer one that is split between chunks
 _COLOR = r"\[[0-9;:]*m"
 _SEQUENCE = r"\[[0-?]*[ -/]*[@-~]|[\]PX^_][^\x07\x1b\n]*(?:\x07|\x1b\\)|[ -/]*[0-OQ-WYZ\\`-~]"
 # Starts with a single character class, which makes the search three times faster.
-_CONTROL = re.compile(rf"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f](?!(?<=\x1b){_COLOR})(?:(?<=\x1b)(?:{_SEQUENCE}))?")
+_CONTROL = re.compile(
+    rf"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f](?!(?<=\x1b){_COLOR})(?:(?<=\x1b)(?:{_SEQUENCE}))?"
+)
 _CUT = re.compile(r"\x1b(?:\[[0-?]*[ -/]*|[\]PX^_][^\x07\x1b\n]*\x1b?|[ -/]*)\Z")
 
 
 def escape_controls(text: str) -> str:
-    """Escape control characters, direction marks and zero-width characters, except newlines and tabs."""
-    return text if text.isprintable() else "".join(c if c in "\n\t" or not is_hidden(c) else escape_character(c) for c in text)
+    """Escape control characters, direction marks and zero-width characters, except newlines and
+    tabs.
+    """
+    return (
+        text
+        if text.isprintable()
+        else "".join(c if c in "\n\t" or not is_hidden(c) else escape_character(c) for c in text)
+    )
 
 
 class _EscapingStream:
@@ -45,7 +55,9 @@ class _EscapingStream:
 
 
 def guard_streams() -> None:
-    """Escape control characters, and characters that the terminal cannot encode, on stdout and stderr."""
+    """Escape control characters, and characters that the terminal cannot encode, on stdout and
+    stderr.
+    """
     for name in ("stdout", "stderr"):
         stream = raw_stream(getattr(sys, name))
         stream.reconfigure(errors="backslashreplace")  # type: ignore[attr-defined]
@@ -58,8 +70,11 @@ def raw_stream(stream: TextIO) -> TextIO:
 
 
 class LogPrinter:
-    """Prints the output of ranks, in chunks that may end anywhere. Unless ``raw``, it keeps colors, drops other escape sequences, and
-    escapes other control characters."""
+    """Prints the output of ranks, in chunks that may end anywhere.
+
+    Unless ``raw``, it keeps colors, drops other escape sequences, and
+    escapes other control characters.
+    """
 
     def __init__(self, raw: bool = False) -> None:
         self._raw = raw
@@ -81,5 +96,7 @@ class LogPrinter:
 
 
 def keep_only_colors(text: str) -> str:
-    """Drop escape sequences except colors, and escape control characters except carriage returns."""
+    """Drop escape sequences except colors, and escape control characters except carriage
+    returns.
+    """
     return _CONTROL.sub(lambda found: "" if len(found[0]) > 1 else escape_character(found[0]), text)

@@ -8,7 +8,16 @@ from typing import TYPE_CHECKING, Any, cast
 from keepstep.client.resources.base import PAGE, BaseClient, resource_path
 
 if TYPE_CHECKING:
-    from keepstep.schemas import AuditEntry, ChangedUser, NewToken, NewUser, Preemption, Project, Token, User
+    from keepstep.schemas import (
+        AuditEntry,
+        ChangedUser,
+        NewToken,
+        NewUser,
+        Preemption,
+        Project,
+        Token,
+        User,
+    )
 
 
 class AccountClient(BaseClient):
@@ -21,13 +30,27 @@ class AccountClient(BaseClient):
     def users(self) -> Sequence[User]:
         return [*self._server.every("/users", limit=PAGE)]
 
-    def add_user(self, name: str, role: str, projects: Sequence[str] = (), days: float = 365) -> NewUser:
+    def add_user(
+        self, name: str, role: str, projects: Sequence[str] = (), days: float = 365
+    ) -> NewUser:
         """Add a user. The answer has their first token, which expires after ``days``."""
-        return cast("NewUser", self._server.post("/users", {"name": name, "role": role, "projects": [*projects], "days": days}))
+        return cast(
+            "NewUser",
+            self._server.post(
+                "/users", {"name": name, "role": role, "projects": [*projects], "days": days}
+            ),
+        )
 
-    def change_user(self, name: str, role: str | None = None, projects: Sequence[str] = ()) -> ChangedUser:
+    def change_user(
+        self, name: str, role: str | None = None, projects: Sequence[str] = ()
+    ) -> ChangedUser:
         """Change a user's role, or replace their projects."""
-        return cast("ChangedUser", self._server.post(resource_path("users", name), {"role": role, "projects": [*projects]}))
+        return cast(
+            "ChangedUser",
+            self._server.post(
+                resource_path("users", name), {"role": role, "projects": [*projects]}
+            ),
+        )
 
     def remove_user(self, name: str) -> None:
         self._server.delete(resource_path("users", name))
@@ -37,7 +60,9 @@ class AccountClient(BaseClient):
         return [*self._server.every("/tokens", limit=PAGE)]
 
     def add_token(self, name: str, user: str | None = None, days: float = 365) -> NewToken:
-        return cast("NewToken", self._server.post("/tokens", {"name": name, "user": user, "days": days}))
+        return cast(
+            "NewToken", self._server.post("/tokens", {"name": name, "user": user, "days": days})
+        )
 
     def revoke_token(self, token_id: str) -> None:
         self._server.delete(resource_path("tokens", token_id))
@@ -47,8 +72,12 @@ class AccountClient(BaseClient):
         return [*self._server.every("/projects", limit=PAGE)]
 
     def set_project(self, name: str, **changes: Any) -> Project:
-        """Create a project, or change its ``quota``, ``limit``, ``weight``, ``paths`` or ``unix_user``."""
-        return cast("Project", self._server.post(resource_path("projects", name), changes, idempotent=True))
+        """Create a project, or change its ``quota``, ``limit``, ``weight``, ``paths`` or
+        ``unix_user``.
+        """
+        return cast(
+            "Project", self._server.post(resource_path("projects", name), changes, idempotent=True)
+        )
 
     def remove_project(self, name: str) -> None:
         self._server.delete(resource_path("projects", name))
@@ -58,5 +87,8 @@ class AccountClient(BaseClient):
         return self._server.every("/preemptions", limit=PAGE)
 
     def audit(self, since: str | None = None, **filters: str | None) -> Iterator[AuditEntry]:
-        """Yield the audit log, newest first. ``filters``: user, action, target, project. ``since``: a date or a full hour in UTC."""
+        """Yield the audit log, newest first.
+
+        ``filters``: user, action, target, project. ``since``: a date or a full hour in UTC.
+        """
         return self._server.every("/audit", limit=PAGE, **{"from": since}, **filters)

@@ -15,10 +15,18 @@ PAGE = 200  # items of a list that are asked for at once
 
 
 class BaseClient:
-    """Finds the server, and connects at the first call. ``reason`` goes into the audit log with each change that you make."""
+    """Finds the server, and connects at the first call.
+
+    ``reason`` goes into the audit log with each change that you make.
+    """
 
     def __init__(
-        self, address: str | None = None, token: str | None = None, *, state_dir: Path | str | None = None, reason: str = ""
+        self,
+        address: str | None = None,
+        token: str | None = None,
+        *,
+        state_dir: Path | str | None = None,
+        reason: str = "",
     ) -> None:
         self._named = state_dir, address, token
         self._reason = reason
@@ -53,7 +61,12 @@ class BaseClient:
 
 
 def resource_path(kind: str, name: str) -> str:
-    """Return the path of a named object. Raises BadInput for a name that would lead to another route."""
+    """Return the path of a named object.
+
+    Raises BadInput for a name that would lead to another route.
+    """
     if name in ("", ".", "..") or "/" in name:
-        raise BadInput(f"name: {name!r} is not a valid name; use lowercase letters, digits and . _ -")
+        raise BadInput(
+            f"name: {name!r} is not a valid name; use lowercase letters, digits and . _ -"
+        )
     return f"/{kind}/{quote(name, safe='')}"

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class NodeClient(BaseClient):
-    """``node`` is a name or an id. ``reason`` goes into the node's history, with your user and host name."""
+    """``node`` is a name or an id.
+
+    ``reason`` goes into the node's history, with your user and host name.
+    """
 
     def nodes(self) -> Sequence[Node]:
         """Return the nodes of the cluster, without their history."""
@@ -34,15 +37,22 @@ class NodeClient(BaseClient):
     def drain(self, node: str, reason: str, deadline_s: float | None = None) -> Node:
         """Cordon a node and request that its jobs move. When they have, its ``status`` is drained.
 
-        ``deadline_s``: in how many seconds the machine goes away. Jobs that cannot move by then save and return to the queue."""
-        return self._ask_node(node, "drain", reason, **({} if deadline_s is None else {"deadline_s": deadline_s}))
+        ``deadline_s``: in how many seconds the machine goes away. Jobs that cannot move by then
+        save and return to the queue.
+        """
+        return self._ask_node(
+            node, "drain", reason, **({} if deadline_s is None else {"deadline_s": deadline_s})
+        )
 
     def uncordon(self, node: str, reason: str, force: bool = False) -> Node:
         """Let a node take jobs again. ``force``: even though it has a fault."""
         return self._ask_node(node, "uncordon", reason, force=force)
 
     def check_node(self, node: str, reason: str) -> Node:
-        """Request an active check. When the node's ``pending_check`` is None again, ``last_check`` has the result."""
+        """Request an active check.
+
+        When the node's ``pending_check`` is None again, ``last_check`` has the result.
+        """
         return self._ask_node(node, "check", reason)
 
     def clear_node(self, node: str, reason: str, condition: str | None = None) -> Node:
@@ -50,7 +60,12 @@ class NodeClient(BaseClient):
         return self._ask_node(node, "clear", reason, condition=condition)
 
     def _ask_node(self, node: str, verb: str, reason: str, **more: Any) -> Node:
-        return cast("Node", self._server.post(f"{_node_path(node)}/{verb}", {"reason": reason, "actor": _actor(), **more}))
+        return cast(
+            "Node",
+            self._server.post(
+                f"{_node_path(node)}/{verb}", {"reason": reason, "actor": _actor(), **more}
+            ),
+        )
 
     def cluster(self) -> Cluster:
         """Return the alarms of the cluster."""
@@ -62,7 +77,10 @@ class NodeClient(BaseClient):
 
     def reset_breaker(self, reason: str) -> Cluster:
         """Let KeepStep cordon nodes again after its circuit breaker has tripped."""
-        return cast("Cluster", self._server.post("/cluster/reset-breaker", {"reason": reason, "actor": _actor()}))
+        return cast(
+            "Cluster",
+            self._server.post("/cluster/reset-breaker", {"reason": reason, "actor": _actor()}),
+        )
 
 
 def _actor() -> str:
@@ -76,5 +94,7 @@ def _actor() -> str:
 def _node_path(node: str) -> str:
     if node in ("", ".", "..") or "/" in node:
         detail = f"no node has the id or name {node!r}; `keepstep node list` lists them"
-        raise ApiError({"title": "Not found", "status": 404, "code": "node_not_found", "detail": detail})
+        raise ApiError(
+            {"title": "Not found", "status": 404, "code": "node_not_found", "detail": detail}
+        )
     return f"/nodes/{quote(node, safe='')}"

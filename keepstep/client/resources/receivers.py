@@ -18,13 +18,28 @@ class ReceiverClient(BaseClient):
         """Return all targets, with when each last failed and why."""
         return [*self._server.every("/targets", limit=PAGE)]
 
-    def add_target(self, name: str, project: str, url: str, events: Sequence[str] = ()) -> NewTarget:
-        """Send the notices of a project, or of all ("*"), to ``url``. No ``events``: all. The answer has a webhook's signing secret."""
-        return cast("NewTarget", self._server.post("/targets", {"name": name, "project": project, "url": url, "events": [*events]}))
+    def add_target(
+        self, name: str, project: str, url: str, events: Sequence[str] = ()
+    ) -> NewTarget:
+        """Send the notices of a project, or of all ("*"), to ``url``.
+
+        No ``events``: all. The answer has a webhook's signing secret.
+        """
+        return cast(
+            "NewTarget",
+            self._server.post(
+                "/targets", {"name": name, "project": project, "url": url, "events": [*events]}
+            ),
+        )
 
     def change_target(self, name: str, events: Sequence[str]) -> Target:
         """Replace the events that a target gets. No ``events``: all."""
-        return cast("Target", self._server.post(resource_path("targets", name), {"events": [*events]}, idempotent=True))
+        return cast(
+            "Target",
+            self._server.post(
+                resource_path("targets", name), {"events": [*events]}, idempotent=True
+            ),
+        )
 
     def test_target(self, name: str) -> TargetTest:
         """Send a test notice, and return whether the receiver accepted it."""

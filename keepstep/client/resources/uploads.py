@@ -15,11 +15,15 @@ if TYPE_CHECKING:
 
 
 class UploadClient(BaseClient):
-    def upload(self, path: Path | str, on_progress: Callable[[str, int, int], None] | None = None) -> Upload:
-        """Store a folder or a file in the server's storage, and return the upload. Its ``input`` is the value for ``inputs`` in a job spec.
+    def upload(
+        self, path: Path | str, on_progress: Callable[[str, int, int], None] | None = None
+    ) -> Upload:
+        """Store a folder or a file in the server's storage, and return the upload.
 
-        Sends only what the server lacks, so a second call continues the first. Waits 10 minutes for a server that goes away meanwhile.
-        ``on_progress`` is called with "reading", "sending" or "waiting", the bytes done, and the bytes in all. Raises BadInput.
+        Its ``input`` is the value for ``inputs`` in a job spec. Sends only what the server lacks,
+        so a second call continues the first. Waits 10 minutes for a server that goes away
+        meanwhile. ``on_progress`` is called with "reading", "sending" or "waiting", the bytes done,
+        and the bytes in all. Raises BadInput.
         """
         from keepstep.client.transfer.upload import send_upload
 
@@ -33,5 +37,7 @@ class UploadClient(BaseClient):
         """Delete an upload by its ``id`` or its ``input``. It cannot be undone."""
         name = upload.removeprefix("upload://")
         if not name.strip("."):
-            raise BadInput(f"{upload!r} is not the id of an upload; `keepstep upload --list` shows them")
+            raise BadInput(
+                f"{upload!r} is not the id of an upload; `keepstep upload --list` shows them"
+            )
         self._server.delete(f"/uploads/{quote(name, safe='')}")

@@ -1,6 +1,7 @@
 """Packs a working directory into a bundle, on the client.
 
-Invariants: the same files give the same zip, byte for byte; nothing is sent before all was packed and found within the limits.
+Invariants: the same files give the same zip, byte for byte; nothing is sent before all was packed
+and found within the limits.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ def pack_survey(found: FolderSurvey) -> PackedBundle:
         size = target.tell()
         if size > MAX_PACKED:
             raise BadInput(
-                f"working_dir: packs to {format_mib(size)}; the limit is {format_mib(MAX_PACKED)}. {_describe_largest(found.files)}"
+                f"working_dir: packs to {format_mib(size)}; "
+                f"the limit is {format_mib(MAX_PACKED)}. {_describe_largest(found.files)}"
             )
         target.seek(0)
         digest = hashlib.sha256()
@@ -66,15 +68,23 @@ def check_bundle_limits(found: FolderSurvey) -> FolderSurvey:
     """The same. Raises BadInput where it cannot be a bundle."""
     files = found.files
     if len(files) + len(found.folders) > MAX_ENTRIES:
-        raise BadInput(f"working_dir: has {len(files)} files; the limit is {MAX_ENTRIES}. {_describe_largest(files)}")
-    if found.size > MAX_UNPACKED:
         raise BadInput(
-            f"working_dir: has {format_mib(found.size)} in {len(files)} files; the limit is {format_mib(MAX_UNPACKED)}. "
+            f"working_dir: has {len(files)} files; the limit is {MAX_ENTRIES}. "
             f"{_describe_largest(files)}"
         )
-    clash = next((f.name for f in files if f.name == "keepstep.py" or f.name.startswith("keepstep/")), None)
+    if found.size > MAX_UNPACKED:
+        raise BadInput(
+            f"working_dir: has {format_mib(found.size)} in {len(files)} files; "
+            f"the limit is {format_mib(MAX_UNPACKED)}. {_describe_largest(files)}"
+        )
+    clash = next(
+        (f.name for f in files if f.name == "keepstep.py" or f.name.startswith("keepstep/")), None
+    )
     if clash is not None:
-        raise BadInput(f"working_dir: {clash}: a top-level `keepstep` module would hide the package that scripts import; rename it")
+        raise BadInput(
+            f"working_dir: {clash}: a top-level `keepstep` module would hide the package that "
+            "scripts import; rename it"
+        )
     return found
 
 
@@ -88,11 +98,16 @@ def _describe_largest(files: tuple[IncludedFile, ...]) -> str:
             sizes[found.name] = found.size
     largest = sorted(sizes.items(), key=lambda item: -item[1])[:5]
     listed = ", ".join(f"{name} {format_mib(size)}" for name, size in largest)
-    return f"Largest: {listed}. Leave what the job does not need out with .keepstepignore; send data with `keepstep upload`"
+    return (
+        f"Largest: {listed}. Leave what the job does not need out with .keepstepignore; "
+        "send data with `keepstep upload`"
+    )
 
 
 def _add_file(archive: zipfile.ZipFile, found: IncludedFile) -> None:
-    """Add one file; exactly the size that was counted, so that a file that changes meanwhile is noticed."""
+    """Add one file; exactly the size that was counted, so that a file that changes meanwhile is
+    noticed.
+    """
     info = zipfile.ZipInfo(found.name, EPOCH)
     info.compress_type = zipfile.ZIP_DEFLATED
     info.file_size = found.size  # from 2 GiB on an entry has another form
@@ -110,7 +125,10 @@ def _add_file(archive: zipfile.ZipFile, found: IncludedFile) -> None:
     except OSError as error:
         raise BadInput(f"working_dir: {found.name} cannot be read ({error.strerror})") from error
     if written != found.size:
-        raise BadInput(f"working_dir: {found.name} changed while it was packed; submit again when nothing writes to it")
+        raise BadInput(
+            f"working_dir: {found.name} changed while it was packed; "
+            "submit again when nothing writes to it"
+        )
 
 
 def _add_folder(archive: zipfile.ZipFile, name: str) -> None:

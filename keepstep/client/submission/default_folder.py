@@ -1,6 +1,7 @@
 """Decides whether a job file without ``working_dir`` uploads its own folder.
 
-A job that runs code from its image or from shared storage uploads nothing, because its file may lie in a huge or private folder.
+A job that runs code from its image or from shared storage uploads nothing, because its file may lie
+in a huge or private folder.
 """
 
 from __future__ import annotations
@@ -20,11 +21,16 @@ from keepstep.common.validation.secret_detection import find_written_secret
 
 
 def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
-    """Return whether the job has no other code, and names something in ``folder``. Raises BadInput if that would upload a home folder."""
+    """Return whether the job has no other code, and names something in ``folder``.
+
+    Raises BadInput if that would upload a home folder.
+    """
     if spec.get("bundle") is not None:
         return False
     runtime = spec.get("runtime")
-    runtime_has_files = isinstance(runtime, dict) and (runtime.get("requirements") or runtime.get("project"))
+    runtime_has_files = isinstance(runtime, dict) and (
+        runtime.get("requirements") or runtime.get("project")
+    )
     if not runtime_has_files and not _names_local_code(spec.get("command"), folder):
         return False
     refuse_home_folder(folder, "write `working_dir: {}` in the job file")
@@ -32,28 +38,40 @@ def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
 
 
 def refuse_home_folder(folder: Path, remedy: str) -> None:
-    """Raise BadInput if ``folder`` is or contains the user's home folder. ``remedy``: how to set ``working_dir`` to the value in {}."""
+    """Raise BadInput if ``folder`` is or contains the user's home folder.
+
+    ``remedy``: how to set ``working_dir`` to the value in {}.
+    """
     if Path(os.path.expanduser("~")).resolve().is_relative_to(folder.resolve()):
         raise BadInput(
-            "working_dir: is required here, because the default would upload your home folder with its keys. "
-            f"Move the job to a folder of its own. To upload it anyway, {remedy.format('.')}. To upload nothing, {remedy.format('null')}"
+            "working_dir: is required here, because the default would upload your home folder "
+            "with its keys. Move the job to a folder of its own. "
+            f"To upload it anyway, {remedy.format('.')}. "
+            f"To upload nothing, {remedy.format('null')}"
         )
 
 
 def refuse_written_secrets(written: Mapping[str, Any]) -> None:
-    """Raise BadInput if a job file has the values of secrets. The file is part of its folder, which all viewers of the job can download."""
+    """Raise BadInput if a job file has the values of secrets.
+
+    The file is part of its folder, which all viewers of the job can download.
+    """
     field = find_written_secret(written)
     if field:
         raise BadInput(
-            f"working_dir: is required here, because the default could upload this job file with a secret value in `{field}`. "
-            "Write null there to read the value from your environment, "
-            "or list the file in .keepstepignore and set `working_dir: .`"
+            "working_dir: is required here, because the default could upload this job file with "
+            f"a secret value in `{field}`. Write null there to read the value from your "
+            "environment, or list the file in .keepstepignore and set `working_dir: .`"
         )
 
 
 def _names_local_code(command: Any, folder: Path) -> bool:
     try:
-        words = command_line.split_command(command) if isinstance(command, str) else [str(word) for word in command]
+        words = (
+            command_line.split_command(command)
+            if isinstance(command, str)
+            else [str(word) for word in command]
+        )
     except (TypeError, ValueError):  # the server explains a bad command
         return False
     if words and _runs_relative_script(words):
@@ -61,7 +79,11 @@ def _names_local_code(command: Any, folder: Path) -> bool:
     if words[-2:-1] == ["-c"]:  # a shell may change its folder, so only files that exist count
         words += [word.strip("\"';()") for word in words[-1].split()]
     modules = [module.partition(".")[0] for option, module in pairwise(words) if option == "-m"]
-    if any(os.path.isdir(folder / module) or os.path.isfile(folder / f"{module}.py") for module in modules if module.isidentifier()):
+    if any(
+        os.path.isdir(folder / module) or os.path.isfile(folder / f"{module}.py")
+        for module in modules
+        if module.isidentifier()
+    ):
         return True
     return any(os.path.isfile(folder / word) for word in words if _stays_inside(word))
 

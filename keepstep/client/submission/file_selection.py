@@ -1,8 +1,9 @@
 """What of a working directory is uploaded, and what is left out by which rule.
 
-Left out are ``.git`` and whatever ``.keepstepignore`` or ``.gitignore`` name (same syntax; the first that exists in a folder counts for
-that folder). Symbolic links are followed within the directory, and to the places in LINK_TARGETS. A folder of which nothing is uploaded
-still exists on the nodes, so that scripts can write into it.
+Left out are ``.git`` and whatever ``.keepstepignore`` or ``.gitignore`` name (same syntax; the
+first that exists in a folder counts for that folder). Symbolic links are followed within the
+directory, and to the places in LINK_TARGETS. A folder of which nothing is uploaded still exists on
+the nodes, so that scripts can write into it.
 """
 
 from __future__ import annotations
@@ -49,8 +50,12 @@ class IncludedFile:
 
 @dataclass(frozen=True)
 class ExcludedPath:
-    """What is not uploaded: a file, a folder (``data/``) or many files of one kind (``data/*.npy``). ``size``: bytes; ``at_least``: it may
-    be more."""
+    """What is not uploaded: a file, a folder (``data/``) or many files of one kind
+    (``data/*.npy``).
+
+    ``size``: bytes; ``at_least``: it may
+    be more.
+    """
 
     name: str
     rule: str
@@ -60,7 +65,9 @@ class ExcludedPath:
 
 @dataclass(frozen=True)
 class FolderSurvey:
-    """``files`` by name; ``folders``: those that no file brings along; ``left_out``: the largest first."""
+    """``files`` by name; ``folders``: those that no file brings along; ``left_out``: the largest
+    first.
+    """
 
     files: tuple[IncludedFile, ...]
     folders: tuple[str, ...]
@@ -71,7 +78,9 @@ class FolderSurvey:
         return sum(found.size for found in self.files)
 
     def rules(self) -> dict[str, str]:
-        """The rule that left out each path, for the job to remember: as many of the largest as fit."""
+        """The rule that left out each path, for the job to remember: as many of the
+        largest as fit.
+        """
         kept: dict[str, str] = {}
         room = NAMED_BYTES
         for item in self.left_out[:NAMED]:
@@ -84,8 +93,16 @@ class FolderSurvey:
 
     def summary(self) -> dict[str, Any]:
         """As JSON."""
-        left_out = [{"path": i.name, "bytes": i.size, "at_least": i.at_least, "rule": i.rule} for i in self.left_out[:NAMED]]
-        return {"files": len(self.files), "bytes": self.size, "left_out": left_out, "left_out_count": len(self.left_out)}
+        left_out = [
+            {"path": i.name, "bytes": i.size, "at_least": i.at_least, "rule": i.rule}
+            for i in self.left_out[:NAMED]
+        ]
+        return {
+            "files": len(self.files),
+            "bytes": self.size,
+            "left_out": left_out,
+            "left_out_count": len(self.left_out),
+        }
 
 
 class _IgnoreFile:
@@ -132,7 +149,11 @@ def survey_folder(root: Path) -> FolderSurvey:
     made = {f"{path}/" for found in files for path in _parents(found.name)}
     made |= {f"{path}/" for folder in folders for path in _parents(folder.rstrip("/"))}
     largest = sorted(_group_by_kind(left_out), key=lambda item: (-item.size, item.name))
-    return FolderSurvey(tuple(sorted(files, key=lambda found: found.name)), tuple(sorted(folders - made)), tuple(largest))
+    return FolderSurvey(
+        tuple(sorted(files, key=lambda found: found.name)),
+        tuple(sorted(folders - made)),
+        tuple(largest),
+    )
 
 
 def _group_by_kind(left_out: list[ExcludedPath]) -> Iterator[ExcludedPath]:
@@ -141,16 +162,22 @@ def _group_by_kind(left_out: list[ExcludedPath]) -> Iterator[ExcludedPath]:
     for item in left_out:
         folder, slash, last = item.name.rpartition("/")
         suffix = os.path.splitext(last)[1]
-        kinds.setdefault((f"{folder}{slash}*{suffix}" if suffix else item.name, item.rule), []).append(item)
+        kinds.setdefault(
+            (f"{folder}{slash}*{suffix}" if suffix else item.name, item.rule), []
+        ).append(item)
     for (name, rule), items in kinds.items():
         if len(items) > MANY:
-            yield ExcludedPath(name, rule, sum(item.size for item in items), any(item.at_least for item in items))
+            yield ExcludedPath(
+                name, rule, sum(item.size for item in items), any(item.at_least for item in items)
+            )
         else:
             yield from items
 
 
 def _folders_below(path: str, name: str) -> list[str]:
-    """Those in a folder that is left out; none where they are so many that no script expects them, as in an environment of Python."""
+    """Those in a folder that is left out; none where they are so many that no script expects them,
+    as in an environment of Python.
+    """
     found: list[str] = []
     pending = [(path, name)]
     seen = 0
@@ -162,7 +189,11 @@ def _folders_below(path: str, name: str) -> list[str]:
                     seen += 1
                     if len(found) > FOLDERS_BELOW or seen > ENTRIES_BELOW:
                         return []
-                    if entry.is_dir(follow_symlinks=False) and entry.name not in NOT_MADE and _can_be_packed(f"{prefix}{entry.name}/"):
+                    if (
+                        entry.is_dir(follow_symlinks=False)
+                        and entry.name not in NOT_MADE
+                        and _can_be_packed(f"{prefix}{entry.name}/")
+                    ):
                         found.append(f"{prefix}{entry.name}/")
                         pending.append((entry.path, found[-1]))
         except OSError:  # it is left out anyway
@@ -181,7 +212,10 @@ def _parents(name: str) -> Iterator[str]:
 
 
 def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str], str | None]]:
-    """(name, entry, the rule that leaves it out or None). A folder is entered once on each way down, so loops of links end in an error."""
+    """(name, entry, the rule that leaves it out or None).
+
+    A folder is entered once on each way down, so loops of links end in an error.
+    """
     pending = [_PendingFolder(root, "", (root.resolve(),), ())]
     while pending:
         folder = pending.pop()
@@ -196,30 +230,48 @@ def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str], str | None]]:
             if is_folder and rule is None:
                 target = Path(entry.path).resolve()
                 if target in folder.above:
-                    text = f"working_dir: {name.rstrip('/')} is a link to a folder above it; remove it or list it in .keepstepignore"
+                    text = (
+                        f"working_dir: {name.rstrip('/')} is a link to a folder above it; "
+                        "remove it or list it in .keepstepignore"
+                    )
                     raise BadInput(text)
-                pending.append(_PendingFolder(Path(entry.path), name, (*folder.above, target), rules))
+                pending.append(
+                    _PendingFolder(Path(entry.path), name, (*folder.above, target), rules)
+                )
 
 
 def _check_link(root: Path, link: str, name: str) -> None:
     """Raise BadInput if a link would upload something from outside, such as a private key."""
     target = Path(os.path.realpath(link))
     allowed = [str(root), *filter(None, os.environ.get(LINK_TARGETS, "").split(os.pathsep))]
-    if os.path.exists(link) and not any(target.is_relative_to(os.path.realpath(place)) for place in allowed):
-        remedy = f"List it in .keepstepignore, or set {LINK_TARGETS}={shlex.quote(str(target))} to upload it"
-        raise BadInput(f"working_dir: {name.rstrip('/')} is a link to {target}, which is outside the folder. {remedy}")
+    if os.path.exists(link) and not any(
+        target.is_relative_to(os.path.realpath(place)) for place in allowed
+    ):
+        remedy = (
+            f"List it in .keepstepignore, or set {LINK_TARGETS}={shlex.quote(str(target))} to "
+            "upload it"
+        )
+        raise BadInput(
+            f"working_dir: {name.rstrip('/')} is a link to {target}, which is outside the folder. "
+            f"{remedy}"
+        )
 
 
 def _find_ignore_rule(rules: tuple[_IgnoreFile, ...], name: str, last: str) -> str | None:
     """As git does: the rule nearest to the file that says anything about it decides."""
     if last == ALWAYS_LEFT_OUT:
         return "never uploaded"
-    verdict = next((said for file in reversed(rules) if (said := file.verdict(name)) is not None), None)
+    verdict = next(
+        (said for file in reversed(rules) if (said := file.verdict(name)) is not None), None
+    )
     return verdict[1] if verdict is not None and verdict[0] else None
 
 
 def _measure_size(entry: os.DirEntry[str], deadline: float) -> tuple[int, bool]:
-    """(bytes, whether there may be more). What cannot be read counts nothing, since it is left out anyway."""
+    """(bytes, whether there may be more).
+
+    What cannot be read counts nothing, since it is left out anyway.
+    """
     total = 0
     pending = [entry]
     while pending:
@@ -242,11 +294,16 @@ def _list_entries(folder: Path) -> list[os.DirEntry[str]]:
         with os.scandir(folder) as entries:
             return sorted(entries, key=lambda entry: entry.name)
     except OSError as error:
-        raise BadInput(f"working_dir: folder {folder} cannot be read ({error.strerror}); list it in .keepstepignore") from error
+        raise BadInput(
+            f"working_dir: folder {folder} cannot be read ({error.strerror}); "
+            "list it in .keepstepignore"
+        ) from error
 
 
 def _is_folder(entry: os.DirEntry[str]) -> bool:
-    """What cannot be followed counts as a file: it may be ignored, else ``_describe_file`` says why."""
+    """What cannot be followed counts as a file: it may be ignored, else ``_describe_file`` says
+    why.
+    """
     try:
         return entry.is_dir()
     except OSError:
@@ -258,18 +315,33 @@ def _describe_file(entry: os.DirEntry[str], name: str) -> IncludedFile:
     try:
         info = entry.stat()
     except OSError as error:
-        why = "is a broken link" if isinstance(error, FileNotFoundError) else f"cannot be read ({error.strerror})"
+        why = (
+            "is a broken link"
+            if isinstance(error, FileNotFoundError)
+            else f"cannot be read ({error.strerror})"
+        )
         raise BadInput(f"working_dir: {name} {why}; {remedy}") from error
     if not stat.S_ISREG(info.st_mode):
-        raise BadInput(f"working_dir: {name} is a socket, pipe or device, not a regular file; {remedy}")
+        raise BadInput(
+            f"working_dir: {name} is a socket, pipe or device, not a regular file; {remedy}"
+        )
     if not os.access(entry.path, os.R_OK):
-        raise BadInput(f"working_dir: {name} cannot be read (Permission denied); give read permission or list it in .keepstepignore")
+        raise BadInput(
+            f"working_dir: {name} cannot be read (Permission denied); "
+            "give read permission or list it in .keepstepignore"
+        )
     try:
         name.encode()
     except UnicodeEncodeError:
-        raise BadInput(f"working_dir: {name!r} has no valid UTF-8 name; rename it or list it in .keepstepignore") from None
+        raise BadInput(
+            f"working_dir: {name!r} has no valid UTF-8 name; "
+            "rename it or list it in .keepstepignore"
+        ) from None
     if "\\" in name:
-        raise BadInput(f"working_dir: {name} has a backslash in its name; rename it or list it in .keepstepignore")
+        raise BadInput(
+            f"working_dir: {name} has a backslash in its name; "
+            "rename it or list it in .keepstepignore"
+        )
     return IncludedFile(name, Path(entry.path), info.st_size)
 
 
@@ -280,5 +352,7 @@ def _read_ignore_files(folder: Path, prefix: str) -> list[_IgnoreFile]:
             try:
                 return [_IgnoreFile(f"{prefix}{candidate}", prefix, path.read_text("utf-8"))]
             except (OSError, ValueError) as error:
-                raise BadInput(f"working_dir: {prefix}{candidate} cannot be used: {error}") from error
+                raise BadInput(
+                    f"working_dir: {prefix}{candidate} cannot be used: {error}"
+                ) from error
     return []

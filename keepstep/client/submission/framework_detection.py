@@ -1,4 +1,7 @@
-"""Guesses which framework to preload for a script. A job's protection does not depend on the guess."""
+"""Guesses which framework to preload for a script.
+
+A job's protection does not depend on the guess.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +20,20 @@ LIBRARIES = {library: name for name, row in BASES.items() for library in row.imp
 
 
 def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]:
-    """Return the framework and the strategy for a spec that names no framework. ``folder`` has the job's code, if there is any."""
+    """Return the framework and the strategy for a spec that names no framework.
+
+    ``folder`` has the job's code, if there is any.
+    """
     if spec.get("framework") is not None:
         return {}
     try:
         if spec.get("strategy"):
             return {"framework": registry.framework_of_strategy(spec["strategy"])}
-        command = split_command(spec["command"]) if isinstance(spec["command"], str) else [*map(str, spec["command"])]
+        command = (
+            split_command(spec["command"])
+            if isinstance(spec["command"], str)
+            else [*map(str, spec["command"])]
+        )
         if find_tool(command):
             return {"framework": "pytorch"}
         framework = guess_framework(command, folder) if folder else "plain"
@@ -34,7 +44,10 @@ def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]
 
 
 def guess_framework(command: Sequence[str], folder: Path) -> str:
-    """Return the only framework that the script imports, directly or through modules in ``folder``. Else return "plain"."""
+    """Return the only framework that the script imports, directly or through modules in ``folder``.
+
+    Else return "plain".
+    """
     found = _find_frameworks(command, folder, with_optional=True)
     if len(found) > 1:  # a library of models may have readers for the files of other frameworks
         found &= _find_frameworks(command, folder, with_optional=False)

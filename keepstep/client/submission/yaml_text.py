@@ -1,7 +1,8 @@
-"""YAML as job files and `--set` use it: the values of JSON, within limits that protect memory and stack.
+"""YAML as job files and `--set` use it: the values of JSON, within limits that protect memory and
+stack.
 
-Invariant: whatever a text holds, loading it ends soon, with a value or with a ``yaml.YAMLError``, of which ``explain_yaml_error`` names the
-place.
+Invariant: whatever a text holds, loading it ends soon, with a value or with a ``yaml.YAMLError``,
+of which ``explain_yaml_error`` names the place.
 """
 
 from __future__ import annotations
@@ -12,12 +13,17 @@ import yaml
 
 LEVELS = 50
 VALUES = 100_000
-TOO_MUCH = f"more than {LEVELS} levels or {VALUES} values, counting all that an alias (*) stands for; a job spec needs far fewer"
+TOO_MUCH = (
+    f"more than {LEVELS} levels or {VALUES} values, counting all that an alias (*) stands for; "
+    "a job spec needs far fewer"
+)
 # Names and values in the text, which are slow to parse; the server accepts 5,000 pairs.
 MAX_WRITTEN = 11_000
 LONGEST_NUMBER = 300  # characters
 LONGEST_TAG = 100  # characters; %TAG copies its prefix into every node that uses it
-TAGS = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "seq", "map")}
+TAGS = {
+    f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "seq", "map")
+}
 
 
 class RejectedYamlError(yaml.MarkedYAMLError):
@@ -25,9 +31,15 @@ class RejectedYamlError(yaml.MarkedYAMLError):
 
 
 class RestrictedYamlLoader(yaml.SafeLoader):
-    """Without dates and the like: they have no place in JSON, and `name: 2026-01-31` means the text."""
+    """Without dates and the like: they have no place in JSON, and `name: 2026-01-31` means the
+    text.
+    """
 
-    yaml_constructors: ClassVar = {tag: make for tag, make in yaml.SafeLoader.yaml_constructors.items() if tag is None or tag in TAGS}
+    yaml_constructors: ClassVar = {
+        tag: make
+        for tag, make in yaml.SafeLoader.yaml_constructors.items()
+        if tag is None or tag in TAGS
+    }
 
     def __init__(self, stream: str) -> None:
         super().__init__(stream)
@@ -40,16 +52,24 @@ class RestrictedYamlLoader(yaml.SafeLoader):
         event = self.peek_event()  # type: ignore[no-untyped-call]
         self._written += 1
         if self._written > MAX_WRITTEN:
-            problem = f"more than {MAX_WRITTEN} names and values; put long lists into a file of the code"
+            problem = (
+                f"more than {MAX_WRITTEN} names and values; put long lists into a file of the code"
+            )
             raise RejectedYamlError(problem=problem, problem_mark=event.start_mark)
         if len(getattr(event, "tag", None) or "") > LONGEST_TAG:
-            raise RejectedYamlError(problem="unknown tag (!); put text that starts with ! into quotes", problem_mark=event.start_mark)
+            raise RejectedYamlError(
+                problem="unknown tag (!); put text that starts with ! into quotes",
+                problem_mark=event.start_mark,
+            )
         self._level += 1
         node = super().compose_node(parent, index) if self._level <= LEVELS else None
         self._level -= 1
         if node is not None and not isinstance(event, yaml.AliasEvent):
             inner = [self._extents[child] for child in _children(node)]
-            self._extents[node] = 1 + max((levels for levels, _ in inner), default=0), 1 + sum(values for _, values in inner)
+            self._extents[node] = (
+                1 + max((levels for levels, _ in inner), default=0),
+                1 + sum(values for _, values in inner),
+            )
         # A node that contains itself is not finished.
         levels, values = self._extents.get(node, (LEVELS, VALUES))
         if self._level + levels > LEVELS or values >= VALUES:
@@ -60,24 +80,33 @@ class RestrictedYamlLoader(yaml.SafeLoader):
         try:
             return super().scan_flow_scalar(style)
         except (ValueError, OverflowError):
-            problem = "has an escape that is not a Unicode character; use single quotes to keep a backslash"
+            problem = (
+                "has an escape that is not a Unicode character; "
+                "use single quotes to keep a backslash"
+            )
             raise RejectedYamlError(problem=problem, problem_mark=self.get_mark()) from None
 
     def scan_directive(self) -> Any:
         try:
             return super().scan_directive()
         except ValueError:
-            raise RejectedYamlError(problem="is not a YAML version; remove this line", problem_mark=self.get_mark()) from None
+            raise RejectedYamlError(
+                problem="is not a YAML version; remove this line", problem_mark=self.get_mark()
+            ) from None
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
             if node.tag.endswith((":int", ":float")) and len(node.value) > LONGEST_NUMBER:
                 raise ValueError
-            if node.tag.endswith((":int", ":float", ":bool")) and not isinstance(node, yaml.ScalarNode):
+            if node.tag.endswith((":int", ":float", ":bool")) and not isinstance(
+                node, yaml.ScalarNode
+            ):
                 raise ValueError
             return super().construct_object(node, deep)
         except (ValueError, LookupError, OverflowError):
-            problem = "looks like a number or a boolean, but is not a valid one; put text into quotes"
+            problem = (
+                "looks like a number or a boolean, but is not a valid one; put text into quotes"
+            )
             raise RejectedYamlError(problem=problem, problem_mark=node.start_mark) from None
 
 
@@ -97,8 +126,14 @@ def explain_yaml_error(error: Exception) -> str:
     """Say what is wrong and where, without quoting the line, which may hold a secret."""
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return "it is not UTF-8 text, or contains characters that YAML does not allow"
-    described = isinstance(error, yaml.scanner.ScannerError | yaml.parser.ParserError | RejectedYamlError)
-    problem = error.problem if described else "unknown alias (*) or tag (!); put text that starts with * or ! into quotes"
+    described = isinstance(
+        error, yaml.scanner.ScannerError | yaml.parser.ParserError | RejectedYamlError
+    )
+    problem = (
+        error.problem
+        if described
+        else "unknown alias (*) or tag (!); put text that starts with * or ! into quotes"
+    )
     if error.context == "expected a single document in the stream":
         problem = "a file can have only one job; remove this `---`"
     return f"line {error.problem_mark.line + 1}, column {error.problem_mark.column + 1}: {problem}"

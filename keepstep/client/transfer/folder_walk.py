@@ -7,10 +7,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 
-def walk_files(top: Path, broken: Callable[[str], None] = lambda path: None) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield the relative path and the status of each regular file. If ``top`` is a file, yield its name. Raises OSError.
+def walk_files(
+    top: Path, broken: Callable[[str], None] = lambda path: None
+) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the relative path and the status of each regular file.
 
-    ``broken`` is called with each link that leads nowhere."""
+    If ``top`` is a file, yield its name. Raises OSError.
+
+    ``broken`` is called with each link that leads nowhere.
+    """
     if top.is_file():
         yield top.name, top.stat()
     else:
@@ -28,7 +33,9 @@ def _walk_folder(
         entries = sorted(listed, key=lambda entry: entry.name)
     for entry in entries:
         if entry.is_dir():
-            yield from _walk_folder(entry.path, f"{prefix}{entry.name}/", above | {identity}, broken)
+            yield from _walk_folder(
+                entry.path, f"{prefix}{entry.name}/", above | {identity}, broken
+            )
         elif entry.is_file():
             yield prefix + entry.name, entry.stat()
         elif entry.is_symlink() and not os.path.exists(entry.path):

@@ -1,4 +1,7 @@
-"""Enters the folders of a download by descriptor. A job knows their names, so it can plant links there first, as in /tmp."""
+"""Enters the folders of a download by descriptor.
+
+A job knows their names, so it can plant links there first, as in /tmp.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,9 @@ from keepstep.compat import HAS_DIR_FD
 _FOLDER = getattr(os, "O_PATH", os.O_RDONLY) | getattr(os, "O_DIRECTORY", 0)  # macOS lacks O_PATH
 # With a colon, a name could choose another drive. Windows drops a dot or a space at the end, and
 # opens a device for a name like NUL.
-_NOT_ON_WINDOWS = re.compile(r'[<>:"|?*\x00-\x1f]|[. ](/|$)|(^|/)(CON|PRN|AUX|NUL|COM\d|LPT\d)(\.|/|$)', re.IGNORECASE)
+_NOT_ON_WINDOWS = re.compile(
+    r'[<>:"|?*\x00-\x1f]|[. ](/|$)|(^|/)(CON|PRN|AUX|NUL|COM\d|LPT\d)(\.|/|$)', re.IGNORECASE
+)
 
 
 def can_create(path: str) -> bool:
@@ -25,9 +30,11 @@ def can_create(path: str) -> bool:
 
 @contextmanager
 def enter_target_folder(top: Path, folder: Path) -> Iterator[int | None]:
-    """Make ``folder``, at or below the user's own choice ``top``, and yield it for ``dir_fd``. Raises BadInput, OSError.
+    """Make ``folder``, at or below the user's own choice ``top``, and yield it for ``dir_fd``.
 
-    On Windows, it yields None, and only notices the links that are already there."""
+    Raises BadInput, OSError. On Windows, it yields None, and only notices the links that are
+    already there.
+    """
     top.mkdir(parents=True, exist_ok=True)
     if not HAS_DIR_FD:
         if not folder.resolve().is_relative_to(top.resolve()):
@@ -61,5 +68,8 @@ def _open_child(parent: int, path: Path) -> int:
         return os.open(path.name, flags, dir_fd=parent)
     except OSError as error:
         if error.errno in (errno.ENOTDIR, errno.ELOOP):
-            raise BadInput(f"{path} is a file, or a link that another user may have planted. Download into a new folder") from None
+            raise BadInput(
+                f"{path} is a file, or a link that another user may have planted. "
+                "Download into a new folder"
+            ) from None
         raise

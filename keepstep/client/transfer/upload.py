@@ -1,4 +1,7 @@
-"""Sends a folder as an upload. The server says which parts it lacks, so the client keeps no state between calls."""
+"""Sends a folder as an upload.
+
+The server says which parts it lacks, so the client keeps no state between calls.
+"""
 
 from __future__ import annotations
 
@@ -30,17 +33,27 @@ OUTAGE_S = 600.0  # without progress
 ProgressCallback = Callable[[str, int, int], None]
 
 
-def send_upload(server: Callable[[], HttpTransport], path: Path, progress: ProgressCallback) -> Upload:
-    """``server`` is called again after an outage, because the server may have moved. Raises BadInput, ServerDown, ApiError, OSError."""
+def send_upload(
+    server: Callable[[], HttpTransport], path: Path, progress: ProgressCallback
+) -> Upload:
+    """``server`` is called again after an outage, because the server may have moved.
+
+    Raises BadInput, ServerDown, ApiError, OSError.
+    """
     path = path.absolute()
     folder = path.parent if path.is_file() else path
     manifest = _build_manifest(path, folder, progress)
     data = manifest.encode()
     if len(data) > MAX_MANIFEST:
-        raise BadInput(f"{path}: the list of its {len(manifest.files)} files exceeds {MAX_MANIFEST >> 20} MiB; pack them into archives")
+        raise BadInput(
+            f"{path}: the list of its {len(manifest.files)} files exceeds {MAX_MANIFEST >> 20} "
+            "MiB; pack them into archives"
+        )
     route = f"/uploads/{make_upload_id(path.resolve().name, data)}"
     total = manifest.size
-    spans = dict(zip(manifest.parts, split_into_parts(manifest.files, manifest.part_bytes), strict=True))
+    spans = dict(
+        zip(manifest.parts, split_into_parts(manifest.files, manifest.part_bytes), strict=True)
+    )
     done = 0
     moved_at = None
     while True:
@@ -48,12 +61,19 @@ def send_upload(server: Callable[[], HttpTransport], path: Path, progress: Progr
             connection = server()
             answer = connection.put(route, data)
             moved_at = moved_at or time.monotonic()
-            progress("sending", done := total - sum(length for part in answer["missing"] for *_, length in spans[part]), total)
+            progress(
+                "sending",
+                done := total
+                - sum(length for part in answer["missing"] for *_, length in spans[part]),
+                total,
+            )
             if not answer["missing"]:
                 return cast("Upload", answer["upload"])
             # After an error, ``map`` cancels the parts that have not begun.
             with ThreadPoolExecutor(SENDERS) as pool:
-                for size in pool.map(partial(_send_part, connection, route, folder, spans), answer["missing"]):
+                for size in pool.map(
+                    partial(_send_part, connection, route, folder, spans), answer["missing"]
+                ):
                     done = done + size
                     moved_at = time.monotonic()
                     progress("sending", done, total)
@@ -61,15 +81,24 @@ def send_upload(server: Callable[[], HttpTransport], path: Path, progress: Progr
             if moved_at is None:
                 raise
             if time.monotonic() - moved_at > OUTAGE_S:
-                raise ServerDown(f"{error.what}; upload the same folder again to continue", nothing_listens=False) from error
+                raise ServerDown(
+                    f"{error.what}; upload the same folder again to continue", nothing_listens=False
+                ) from error
             progress("waiting", done, total)
             time.sleep(error.after_s)
 
 
 def _build_manifest(path: Path, folder: Path, progress: ProgressCallback) -> UploadManifest:
-    files = {name: info.st_size for name, info in walk_files(path, _refuse_link)} if path.exists() else {}
+    files = (
+        {name: info.st_size for name, info in walk_files(path, _refuse_link)}
+        if path.exists()
+        else {}
+    )
     if not files:
-        raise BadInput(f"{path} {'has no files' if path.exists() else 'does not exist'}; name a folder or a file with your data")
+        raise BadInput(
+            f"{path} {'has no files' if path.exists() else 'does not exist'}; "
+            "name a folder or a file with your data"
+        )
     parts = []
     total = sum(files.values())
     for spans in split_into_parts(files, PART_BYTES):
@@ -79,10 +108,15 @@ def _build_manifest(path: Path, folder: Path, progress: ProgressCallback) -> Upl
 
 
 def _refuse_link(link: str) -> None:
-    raise BadInput(f"{link} is a link to nothing, so the upload would lack its data; restore its target, or remove the link")
+    raise BadInput(
+        f"{link} is a link to nothing, so the upload would lack its data; "
+        "restore its target, or remove the link"
+    )
 
 
-def _send_part(server: HttpTransport, route: str, folder: Path, spans: dict[str, list[FileSpan]], part: str) -> int:
+def _send_part(
+    server: HttpTransport, route: str, folder: Path, spans: dict[str, list[FileSpan]], part: str
+) -> int:
     data = _read(folder, spans[part])
     if part_checksum(data) != part:
         first = spans[part][0][0]
@@ -104,4 +138,6 @@ def _read(folder: Path, spans: list[FileSpan]) -> bytes:
 
 
 def _changed_file_error(what: str) -> BadInput:
-    return BadInput(f"{what} changed during the upload; upload the folder again when no program writes to it")
+    return BadInput(
+        f"{what} changed during the upload; upload the folder again when no program writes to it"
+    )

@@ -1,7 +1,8 @@
 """The format of an upload, shared by client, server and nodes. PURE.
 
-All files of a folder, end to end, are cut into parts of equal size. So small files travel together, and a large one travels in pieces.
-A part is named after its checksum, and an upload after its manifest, so neither can change.
+All files of a folder, end to end, are cut into parts of equal size. So small files travel together,
+and a large one travels in pieces. A part is named after its checksum, and an upload after its
+manifest, so neither can change.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ MAX_PATH = 4096  # characters; Linux allows as many bytes
 _STRING = r'"(?:[^"\\]++|\\.)*+"'
 _SIZE = r"[0-9]{1,19}"
 _BATCH = 1000  # entries that are parsed at a time
-_SHAPE = f"must be an object with files of whole sizes, parts with checksums of 32 hex digits, and part_bytes from 1 to {PART_BYTES}"
+_SHAPE = (
+    "must be an object with files of whole sizes, parts with checksums of 32 hex digits, "
+    f"and part_bytes from 1 to {PART_BYTES}"
+)
 
 FileSpan = tuple[str, int, int]  # path, offset, length
 
@@ -62,14 +66,20 @@ class UploadManifest:
 class _ManifestReader:
     """Parses only JSON in the shape of a manifest, piece by piece. Methods raise ValueError.
 
-    ``json.loads`` would build any objects, at up to 50 times the size of their text, and block all other threads meanwhile."""
+    ``json.loads`` would build any objects, at up to 50 times the size of their text, and block all
+    other threads meanwhile.
+    """
 
     def __init__(self, data: bytes) -> None:
         self._data = data
         self._offset = 0
 
     def read_fields(self) -> dict[str, Any]:
-        readers = {"files": self._read_files, "part_bytes": lambda: int(self._expect(_SIZE)), "parts": self._read_parts}
+        readers = {
+            "files": self._read_files,
+            "part_bytes": lambda: int(self._expect(_SIZE)),
+            "parts": self._read_parts,
+        }
         fields: dict[str, Any] = {}
         while readers:
             self._expect("," if fields else r"\{")
@@ -119,7 +129,10 @@ def check_paths(files: Mapping[str, object]) -> None:
     """Raise ValueError unless all keys can be the paths of files in one folder."""
     for path in files:
         if len(path) > MAX_PATH:
-            raise ValueError(f"the path of the file {path[:60]!r}... has more than {MAX_PATH} characters; shorten it")
+            raise ValueError(
+                f"the path of the file {path[:60]!r}... has more than {MAX_PATH} characters; "
+                "shorten it"
+            )
         if any(name in ("", ".", "..") or "\0" in name for name in path.split("/")):
             raise ValueError(f"{path!r} cannot be the name of a file in a folder")
         folder = find_file_above(path, files)
@@ -152,7 +165,9 @@ def part_checksum(part: bytes) -> str:
 
 
 def make_upload_id(name: str, manifest: bytes) -> str:
-    """Return the id of an upload: the name of its folder for people, then a hash of its manifest."""
+    """Return the id of an upload: the name of its folder for people, then a hash of its
+    manifest.
+    """
     readable = re.sub(r"[^A-Za-z0-9_-]+", "-", name).lstrip("-_")[:40] or "data"
     return f"{readable}-{hashlib.sha256(manifest).hexdigest()[:16]}"
 

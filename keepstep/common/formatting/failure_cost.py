@@ -12,14 +12,26 @@ SOURCES = {
 }
 
 
-def describe_lost_work(steps: int, seconds: float | None, source: str, shares_machine: bool = False) -> str:
+def describe_lost_work(
+    steps: int, seconds: float | None, source: str, shares_machine: bool = False
+) -> str:
     """Return `repeats 3 steps (about 6 s), and resumes from memory`."""
-    text = f"repeats {format_steps(steps, seconds) if steps else 'no finished step'}, and {SOURCES[source]}"
-    return f"{text}. More than half of its workers share one machine, and would fail together" if shares_machine else text
+    text = (
+        f"repeats {format_steps(steps, seconds) if steps else 'no finished step'}, "
+        f"and {SOURCES[source]}"
+    )
+    return (
+        f"{text}. More than half of its workers share one machine, and would fail together"
+        if shares_machine
+        else text
+    )
 
 
 def format_steps(steps: int, seconds: float | None) -> str:
-    return f"{steps:,} step{'s' * (steps != 1)}{f' ({_format_rough_duration(seconds)})' if seconds else ''}"
+    return (
+        f"{steps:,} "
+        f"step{'s' * (steps != 1)}{f' ({_format_rough_duration(seconds)})' if seconds else ''}"
+    )
 
 
 def _format_rough_duration(seconds: float) -> str:

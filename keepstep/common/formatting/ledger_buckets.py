@@ -33,13 +33,22 @@ BucketAmounts = Mapping[Any, float]  # by bucket
 
 @dataclass(frozen=True)
 class ShareBasis:
-    """The whole of which goodput and every other percentage of a ledger is a part. ``name``: cost, GPU hours or CPU hours."""
+    """The whole of which goodput and every other percentage of a ledger is a part.
+
+    ``name``: cost, GPU hours or CPU hours.
+    """
 
     name: str
     amounts: BucketAmounts
 
     @classmethod
-    def choose(cls, costs: BucketAmounts, gpu_hours: BucketAmounts, cpu_hours: BucketAmounts, lacks_prices: bool) -> ShareBasis:
+    def choose(
+        cls,
+        costs: BucketAmounts,
+        gpu_hours: BucketAmounts,
+        cpu_hours: BucketAmounts,
+        lacks_prices: bool,
+    ) -> ShareBasis:
         """Prefer money if all prices are known, then GPU hours."""
         if any(costs.values()) and not lacks_prices:
             return cls("cost", costs)

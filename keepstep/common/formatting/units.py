@@ -12,7 +12,10 @@ CURRENCY_SIGNS = {"USD": "$", "EUR": "€", "GBP": "£"}
 
 
 def format_duration(seconds: float | None) -> str:
-    """Return 12.5 ms, 24.1 s, 1 min 45 s, 12 min, 5 h 3 min, 36 h or 9 d 4 h. Empty if the duration is unknown."""
+    """Return 12.5 ms, 24.1 s, 1 min 45 s, 12 min, 5 h 3 min, 36 h or 9 d 4 h.
+
+    Empty if the duration is unknown.
+    """
     if seconds is None or not math.isfinite(seconds):
         return ""
     if seconds < 1e-6:
@@ -33,7 +36,9 @@ def format_duration(seconds: float | None) -> str:
 
 
 def format_amount(amount: float) -> str:
-    """Return money or GPU hours with two decimals, or with up to six so that a small amount keeps two digits."""
+    """Return money or GPU hours with two decimals, or with up to six so that a small amount keeps
+    two digits.
+    """
     decimals = min(6, 1 - math.floor(math.log10(amount))) if 0 < amount < 0.1 else 2
     return f"{amount:,.{decimals}f}"
 

@@ -1,11 +1,13 @@
-"""How ranks agree on the snapshot interval and on the step to stop at, without a collective operation.
+"""How ranks agree on the snapshot interval and on the step to stop at, without a collective
+operation.
 
-Rank 0 decides and writes to the group's store; the others read it at steps known to all. This relies on synchronous training: once any rank
-has finished step s + 2, rank 0 has finished step s. No rank ever waits for another here. If a decision arrives late, ranks keep the
-previous interval and look again, which costs a few matching snapshots but never yields a wrong state.
+Rank 0 decides and writes to the group's store; the others read it at steps known to all. This
+relies on synchronous training: once any rank has finished step s + 2, rank 0 has finished step s.
+No rank ever waits for another here. If a decision arrives late, ranks keep the previous interval
+and look again, which costs a few matching snapshots but never yields a wrong state.
 
-Stores have no login, and users of the job's other nodes can write to them. That is why every value is signed, and values without a valid
-signature are ignored.
+Stores have no login, and users of the job's other nodes can write to them. That is why every value
+is signed, and values without a valid signature are ignored.
 """
 
 from __future__ import annotations
@@ -45,12 +47,17 @@ class LocalStore:
 class RankAgreement:
     """One rank's side of the agreement.
 
-    If ``store`` is None, the ranks share no store and each one decides for itself. ``secret`` is known only to the ranks of this
-    generation; at most 64 bytes."""
+    If ``store`` is None, the ranks share no store and each one decides for itself. ``secret`` is
+    known only to the ranks of this generation; at most 64 bytes.
+    """
 
-    def __init__(self, store: KeyValueStore | None, rank: int, world_size: int, secret: str = "") -> None:
+    def __init__(
+        self, store: KeyValueStore | None, rank: int, world_size: int, secret: str = ""
+    ) -> None:
         # None after it failed.
-        self._store: KeyValueStore | None = store if store is not None and world_size > 1 else LocalStore()
+        self._store: KeyValueStore | None = (
+            store if store is not None and world_size > 1 else LocalStore()
+        )
         self._secret = secret.encode()
         self._decides = rank == 0 or store is None
         self._alone = world_size == 1 or store is None
@@ -66,22 +73,36 @@ class RankAgreement:
         return self._read(f"keepstep/every/{decided_at}")
 
     def agree_on_stop(self, step: int, step_seconds: float) -> None:
-        """Set ``stop_at`` to the step after which all ranks leave their loop. Call it after each step once a stop was requested."""
+        """Set ``stop_at`` to the step after which all ranks leave their loop.
+
+        Call it after each step once a stop was requested.
+        """
         if self.stop_at is None:
             if self._decides:
-                margin = 0 if self._alone else max(LAG_STEPS, math.ceil(SIGNAL_SPREAD_S / max(step_seconds, 1e-3)))
+                margin = (
+                    0
+                    if self._alone
+                    else max(LAG_STEPS, math.ceil(SIGNAL_SPREAD_S / max(step_seconds, 1e-3)))
+                )
                 self._publish("keepstep/stop", step + margin)
             self.stop_at = self._read("keepstep/stop")
 
     def post_abandonment(self, stage: int, step: int, snapshot: int) -> None:
-        """Tell the other ranks that this one takes no snapshots from ``step`` on. ``snapshot``: the step of its newest one, or 0."""
+        """Tell the other ranks that this one takes no snapshots from ``step`` on.
+
+        ``snapshot``: the step of its newest one, or 0.
+        """
         self._publish(f"keepstep/abandoned/{stage}/snapshot", snapshot)
         self._publish(f"keepstep/abandoned/{stage}", step)
 
     def abandonment(self, stage: int) -> tuple[int, int] | None:
         """Return (step, snapshot) if any rank has abandoned this stage."""
         step = self._read(f"keepstep/abandoned/{stage}")
-        return None if step is None else (step, self._read(f"keepstep/abandoned/{stage}/snapshot") or 0)
+        return (
+            None
+            if step is None
+            else (step, self._read(f"keepstep/abandoned/{stage}/snapshot") or 0)
+        )
 
     def _publish(self, key: str, number: int) -> None:
         self._call(lambda store: store.set(key, self._signed(key, number)))
@@ -92,10 +113,17 @@ class RankAgreement:
         number = found.partition(b" ")[0]
         if not (number.isdigit() and len(number) < 20):
             return None
-        return int(number) if hmac.compare_digest(found, self._signed(key, int(number)).encode()) else None
+        return (
+            int(number)
+            if hmac.compare_digest(found, self._signed(key, int(number)).encode())
+            else None
+        )
 
     def _call(self, operation: Callable[[KeyValueStore], Any]) -> Any:
-        """Return the answer of the store, or None if the store is gone. The ranks then keep their interval."""
+        """Return the answer of the store, or None if the store is gone.
+
+        The ranks then keep their interval.
+        """
         try:
             return None if self._store is None else operation(self._store)
         except RuntimeError:  # torch's DistNetworkError
@@ -103,4 +131,7 @@ class RankAgreement:
             return None
 
     def _signed(self, key: str, number: int) -> str:
-        return f"{number} {blake2b(f'{key} {number}'.encode(), key=self._secret, digest_size=16).hexdigest()}"
+        return (
+            f"{number} "
+            f"{blake2b(f'{key} {number}'.encode(), key=self._secret, digest_size=16).hexdigest()}"
+        )

@@ -1,4 +1,6 @@
-"""Keeps other networks away from a framework's server that listens on every address and has no setting for it."""
+"""Keeps other networks away from a framework's server that listens on every address and has no
+setting for it.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +25,21 @@ _DROP = 0
 
 
 def listen_only_at(address: str) -> None:
-    """Make this process's listeners at "ip:port" answer only at that address and on loopback. Prints a warning if the kernel refuses."""
+    """Make this process's listeners at "ip:port" answer only at that address and on loopback.
+
+    Prints a warning if the kernel refuses.
+    """
     host, _, port = address.rpartition(":")
     try:
         for one in iter_own_sockets():
             if is_listening(one) and one.getsockname()[1] == int(port):
                 _restrict(one, host.strip("[]"))
     except (OSError, ValueError) as error:
-        print(f"keepstep: port {port} has no login and stays open to all networks ({error}). Close it with a firewall", file=sys.stderr)
+        print(
+            f"keepstep: port {port} has no login and stays open to all networks ({error}). "
+            "Close it with a firewall",
+            file=sys.stderr,
+        )
 
 
 def _restrict(listener: socket.socket, host: str) -> None:
@@ -38,20 +47,36 @@ def _restrict(listener: socket.socket, host: str) -> None:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
         return
     # A tie to the address's interface would also lock out the framework's own calls to localhost.
-    program = [*_accept_destination(host), *_accept_destination("127.0.0.1"), *_accept_destination("::1"), _encode(_RETURN, _DROP)]
+    program = [
+        *_accept_destination(host),
+        *_accept_destination("127.0.0.1"),
+        *_accept_destination("::1"),
+        _encode(_RETURN, _DROP),
+    ]
     buffer = ctypes.create_string_buffer(b"".join(program))
-    listener.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(program), ctypes.addressof(buffer)))
+    listener.setsockopt(
+        socket.SOL_SOCKET,
+        _SO_ATTACH_FILTER,
+        struct.pack("HP", len(program), ctypes.addressof(buffer)),
+    )
 
 
 def _accept_destination(host: str) -> list[bytes]:
-    """Return instructions that accept a packet for ``host``. Any other packet goes on to the instruction after them."""
+    """Return instructions that accept a packet for ``host``.
+
+    Any other packet goes on to the instruction after them.
+    """
     address = ip_address(host)
     program = [_encode(_RETURN, _ACCEPT)]
     for index, (word,) in enumerate(struct.iter_unpack("!I", address.packed)):
         load = _encode(_LOAD_WORD, _IP_HEADER + _DESTINATION_OFFSET[address.version] + 4 * index)
         program = [load, _encode(_JUMP_IF_EQUAL, word, else_skip=len(program)), *program]
     load_version = [_encode(_LOAD_WORD, _IP_HEADER), _encode(_SHIFT_RIGHT, 28)]
-    return [*load_version, _encode(_JUMP_IF_EQUAL, address.version, else_skip=len(program)), *program]
+    return [
+        *load_version,
+        _encode(_JUMP_IF_EQUAL, address.version, else_skip=len(program)),
+        *program,
+    ]
 
 
 def _encode(operation: int, operand: int, else_skip: int = 0) -> bytes:

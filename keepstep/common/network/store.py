@@ -1,7 +1,7 @@
 """A store for ``agreement`` that needs no framework.
 
-Only rank 0 writes. It sends its newest values to anyone who connects, and reads nothing from them. So the port needs no login: a stranger
-learns a few step numbers and can change nothing.
+Only rank 0 writes. It sends its newest values to anyone who connects, and reads nothing from them.
+So the port needs no login: a stranger learns a few step numbers and can change nothing.
 """
 
 from __future__ import annotations
@@ -24,10 +24,17 @@ PAUSE_S = 30.0
 
 
 def open_store(environment: RankConfig) -> KeyValueStore | None:
-    """Return this rank's side of the store, or None if it runs alone or without KeepStep. Raises OSError if the port is taken."""
+    """Return this rank's side of the store, or None if it runs alone or without KeepStep.
+
+    Raises OSError if the port is taken.
+    """
     if environment.master is None or environment.place.world_size == 1:
         return None
-    return ServedStore(environment.master) if environment.place.rank == 0 else RemoteStore(environment.master)
+    return (
+        ServedStore(environment.master)
+        if environment.place.rank == 0
+        else RemoteStore(environment.master)
+    )
 
 
 class ServedStore:
@@ -35,7 +42,9 @@ class ServedStore:
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._lines: list[bytes] = []
-        self.listener = socket.create_server(address, family=address_family(address[0]), backlog=socket.SOMAXCONN)
+        self.listener = socket.create_server(
+            address, family=address_family(address[0]), backlog=socket.SOMAXCONN
+        )
         threading.Thread(target=self._serve, name="keepstep-store", daemon=True).start()
 
     def set(self, key: str, value: str) -> None:
@@ -51,7 +60,9 @@ class ServedStore:
         while self.listener.fileno() >= 0:
             try:
                 with self.listener.accept()[0] as connection:
-                    connection.send(b"\n".join(self._lines), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                    connection.send(
+                        b"\n".join(self._lines), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
+                    )
             except OSError:
                 time.sleep(0.01)  # the process may be out of file descriptors
 
@@ -74,7 +85,11 @@ class RemoteStore:
         begun = time.monotonic()
         if begun < self._ask_at:
             return []
-        with contextlib.suppress(OSError), socket.create_connection(self._address, ANSWER_S) as line, line.makefile("rb") as answer:
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection(self._address, ANSWER_S) as line,
+            line.makefile("rb") as answer,
+        ):
             return answer.read(MAX_BYTES).splitlines()
         if time.monotonic() - begun >= ANSWER_S:
             self._ask_at = begun + PAUSE_S

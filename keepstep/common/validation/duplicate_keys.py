@@ -1,4 +1,6 @@
-"""Finds names that occur twice in a mapping, of which readers of JSON and YAML take the first, the last or both."""
+"""Finds names that occur twice in a mapping, of which readers of JSON and YAML take the first, the
+last or both.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ def find_duplicate_keys(value: Any, path: str = "") -> Iterator[str]:
     if isinstance(value, KeyValuePairs):
         counts = Counter(name for name, _ in value)
         yield from (_extend_path(path, name) for name, count in counts.items() if count > 1)
-        inner: Iterable[tuple[Any, Any]] = [(name, item) for name, item in value if counts[name] == 1]
+        inner: Iterable[tuple[Any, Any]] = [
+            (name, item) for name, item in value if counts[name] == 1
+        ]
     else:
         inner = enumerate(value) if isinstance(value, list) else ()
     for name, item in inner:

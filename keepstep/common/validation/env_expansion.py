@@ -11,10 +11,18 @@ from graphlib import CycleError, TopologicalSorter
 MAX_INSERTED = 128 << 10
 _NAME = r"[A-Za-z_][A-Za-z0-9_]*"
 _WORD = rf"(?:\$\{{{_NAME}\}}|[^{{}}])*"
-_REFERENCE = re.compile(rf"\$(?:\$|(?P<bare>{_NAME})|\{{(?P<braced>{_NAME})(?:(?P<operator>:[-+])(?P<word>{_WORD}))?\}})")
+_REFERENCE = re.compile(
+    rf"\$(?:\$|(?P<bare>{_NAME})|\{{(?P<braced>{_NAME})(?:(?P<operator>:[-+])(?P<word>{_WORD}))?\}})"
+)
 # These do not quote the value, because it may be a password.
-_UNSET = "env.{} refers to a variable that is not set on the node, so that part is empty. For a dollar sign, write $$"
-_TOO_LONG = f"env.{{}} is not fully expanded, because variables may add at most {MAX_INSERTED >> 10} KiB to `env`. Use fewer of them"
+_UNSET = (
+    "env.{} refers to a variable that is not set on the node, so that part is empty. "
+    "For a dollar sign, write $$"
+)
+_TOO_LONG = (
+    f"env.{{}} is not fully expanded, because variables may add at most {MAX_INSERTED >> 10} KiB "
+    "to `env`. Use fewer of them"
+)
 
 
 def escape_dollars(text: str) -> str:
@@ -23,7 +31,10 @@ def escape_dollars(text: str) -> str:
 
 
 class VariableExpansion:
-    """``values``: the job's variables, expanded with each other and with ``base``. ``problems``: a sentence for users, by variable."""
+    """``values``: the job's variables, expanded with each other and with ``base``.
+
+    ``problems``: a sentence for users, by variable.
+    """
 
     def __init__(self, of_job: Mapping[str, str], base: Mapping[str, str]) -> None:
         self.values: dict[str, str] = {}
@@ -55,7 +66,11 @@ class VariableExpansion:
 
 
 def _sort_by_use(of_job: Mapping[str, str]) -> list[str]:
-    """Put each variable after those that it uses, because a sweep or ``--set`` adds its own at the end. A cycle keeps the given order."""
+    """Put each variable after those that it uses, because a sweep or ``--set`` adds its own at the
+    end.
+
+    A cycle keeps the given order.
+    """
     uses = {name: (_find_names(text) & of_job.keys()) - {name} for name, text in of_job.items()}
     try:
         return list(TopologicalSorter(uses).static_order())

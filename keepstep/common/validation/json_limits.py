@@ -1,4 +1,8 @@
-"""Measures JSON before it is parsed, because its objects can take 50 times the memory of their text. PURE."""
+"""Measures JSON before it is parsed, because its objects can take 50 times the memory of their
+text.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,9 @@ from keepstep.compat import POSSESSIVE
 _STRING = rf'"[^"\\]*{POSSESSIVE}(?:\\.[^"\\]*{POSSESSIVE})*{POSSESSIVE}(?:"|\\?\Z)'
 # Matches up to the next comma or opening bracket outside strings, without backtracking, so in
 # linear time.
-_ENTRY = re.compile(rf'(?:[^",\[{{]+{POSSESSIVE}|{_STRING})*{POSSESSIVE}(?:[,\[{{]|\Z)'.encode(), re.DOTALL)
+_ENTRY = re.compile(
+    rf'(?:[^",\[{{]+{POSSESSIVE}|{_STRING})*{POSSESSIVE}(?:[,\[{{]|\Z)'.encode(), re.DOTALL
+)
 
 
 def has_more_entries(data: bytes | bytearray, limit: int) -> bool:

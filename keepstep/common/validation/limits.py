@@ -1,4 +1,7 @@
-"""Limits that both sides know. A client checks a code bundle before it sends anything, the server when the bytes have come."""
+"""Limits that both sides know.
+
+A client checks a code bundle before it sends anything, the server when the bytes have come.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """PURE: finds likely secrets in environment variables and URLs.
 
-The time must stay linear in the length of the text, because users choose the text and servers check it often.
+The time must stay linear in the length of the text, because users choose the text and servers check
+it often.
 """
 
 from __future__ import annotations
@@ -23,12 +24,19 @@ _PARAMETER = re.compile(f"(^|&)[^=&]*({_IN_QUERY})=[^&]", re.IGNORECASE)
 
 
 def find_secrets(env: Mapping[str, str]) -> list[str]:
-    """Return the variables that look like secrets, by name or because they contain a URL with a password."""
-    return [name for name, value in env.items() if SECRET_NAME.search(name) or has_url_secret(value)]
+    """Return the variables that look like secrets, by name or because they contain a URL with a
+    password.
+    """
+    return [
+        name for name, value in env.items() if SECRET_NAME.search(name) or has_url_secret(value)
+    ]
 
 
 def find_written_secret(spec: Mapping[str, object]) -> str | None:
-    """Return the first field of a job file that has the value of a secret: `secrets` or `env.NAME`. ``spec`` need not be valid."""
+    """Return the first field of a job file that has the value of a secret: `secrets` or `env.NAME`.
+
+    ``spec`` need not be valid.
+    """
     if _select_values(spec.get("secrets")):
         return "secrets"
     env = _select_values(spec.get("env"))
@@ -44,11 +52,16 @@ def _select_values(section: object) -> dict[str, str]:
 
 def has_url_secret(text: str) -> bool:
     """Return whether ``text`` contains a URL with a password or a secret parameter."""
-    return "://" in text and (any(map(_ends_with_password, text.split("@")[:-1])) or _has_secret_parameter(text))
+    return "://" in text and (
+        any(map(_ends_with_password, text.split("@")[:-1])) or _has_secret_parameter(text)
+    )
 
 
 def _ends_with_password(text: str) -> bool:
-    """Return whether ``text``, the part before an @, ends with a password. Looking back from the @ is faster than from each ://."""
+    """Return whether ``text``, the part before an @, ends with a password.
+
+    Looking back from the @ is faster than from each ://.
+    """
     begin = text.rfind("://", 0, max(0, len(text) - LONGEST_PASSWORD))
     return _AT_END.search(text, max(0, begin)) is not None
 

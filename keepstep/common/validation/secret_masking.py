@@ -1,7 +1,8 @@
 """Masks secret values in everything that ranks print or report. PURE.
 
-No secret of at least MIN_BYTES gets through: not as plain text, escaped for Python or JSON, URL-encoded or in base64, and not where a
-stream is split into chunks. A stream holds back only bytes that may be the start of a secret.
+No secret of at least MIN_BYTES gets through: not as plain text, escaped for Python or JSON,
+URL-encoded or in base64, and not where a stream is split into chunks. A stream holds back only
+bytes that may be the start of a secret.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ T = TypeVar("T")
 
 
 class SecretMask:
-    """Masks ``values``, each line of them, and passwords in URLs. ``doubtful`` values may not be secret, so only long ones are masked."""
+    """Masks ``values``, each line of them, and passwords in URLs.
+
+    ``doubtful`` values may not be secret, so only long ones are masked.
+    """
 
     def __init__(self, values: Iterable[str], doubtful: Iterable[str] = ()) -> None:
         self._secrets: list[bytes] = []
@@ -42,7 +46,10 @@ class SecretMask:
         return bool(self._secrets)
 
     def _pattern(self, data: bytes) -> re.Pattern[bytes] | None:
-        """Return a pattern of the values in ``data``, longest first. Searching for each value is much faster than one pattern of all."""
+        """Return a pattern of the values in ``data``, longest first.
+
+        Searching for each value is much faster than one pattern of all.
+        """
         found = [secret for secret in self._secrets if secret in data]
         return re.compile(b"|".join(map(re.escape, found))) if found else None
 
@@ -52,7 +59,11 @@ class SecretMask:
 
     def text(self, text: str) -> str:
         """Mask text, and keep lone surrogates as they are."""
-        return text if not self._secrets else self.data(text.encode("utf-8", "surrogatepass")).decode("utf-8", "surrogatepass")
+        return (
+            text
+            if not self._secrets
+            else self.data(text.encode("utf-8", "surrogatepass")).decode("utf-8", "surrogatepass")
+        )
 
     def message(self, message: T) -> T:
         """Mask every string in a message dataclass, except those declared as Identifier."""
@@ -60,16 +71,27 @@ class SecretMask:
         return masked
 
     def _masked(self, item: Any, declared: Any) -> Any:
-        """``declared`` is the annotated type, because at runtime an Identifier is a plain string."""
+        """``declared`` is the annotated type, because at runtime an Identifier is a plain
+        string.
+        """
         inner = get_args(declared)
         if NoneType in inner:
             return item if item is None else self._masked(item, inner[0])
         if type(item) is str:  # not an enum, which holds no user text
             return item if declared == Identifier else self.text(item)
         if is_dataclass(item) and not isinstance(item, type):
-            return replace(item, **{name: self._masked(getattr(item, name), kind) for name, kind in _declared_types(type(item)).items()})
+            return replace(
+                item,
+                **{
+                    name: self._masked(getattr(item, name), kind)
+                    for name, kind in _declared_types(type(item)).items()
+                },
+            )
         if isinstance(item, dict):
-            return {self._masked(key, inner[0]): self._masked(value, inner[1]) for key, value in item.items()}
+            return {
+                self._masked(key, inner[0]): self._masked(value, inner[1])
+                for key, value in item.items()
+            }
         if isinstance(item, tuple):
             kinds = repeat(inner[0]) if inner[-1] is Ellipsis else inner
             return tuple(map(self._masked, item, kinds))
@@ -114,13 +136,22 @@ class StreamMasker:
 
 
 class EchoStreamMasker(StreamMasker):
-    """For a terminal, where a typed key must appear at once. It holds back the start of a secret only from MIN_BYTES on."""
+    """For a terminal, where a typed key must appear at once.
+
+    It holds back the start of a secret only from MIN_BYTES on.
+    """
 
     _shown = b""  # of the bytes that are held back
 
     def feed(self, data: bytes) -> bytes:
         done = super().feed(data)
-        early = self._held if len(self._held) < MIN_BYTES else self._shown[len(done) :] if self._shown.startswith(done) else b""
+        early = (
+            self._held
+            if len(self._held) < MIN_BYTES
+            else self._shown[len(done) :]
+            if self._shown.startswith(done)
+            else b""
+        )
         return self._new(done + early, early)
 
     def end(self) -> bytes:
@@ -164,7 +195,9 @@ def _spellings(value: str) -> Iterable[bytes]:
 
 
 def _partial_match(data: bytes, secret: bytes) -> int:
-    """Return the length of the longest end of ``data`` that is the start, but not all, of ``secret``."""
+    """Return the length of the longest end of ``data`` that is the start, but not all, of
+    ``secret``.
+    """
     at = max(0, len(data) - len(secret) + 1)
     while (at := data.find(secret[0], at)) >= 0:
         if secret.startswith(data[at:]):

@@ -1,7 +1,8 @@
-"""Decides which classes, functions and fields saved state may name. A checkpoint may come from anyone.
+"""Decides which classes, functions and fields saved state may name.
 
-The list depends only on the script. It has harmless types and functions, what the attributes hold when training begins, and what the
-methods of their owners use. Saving applies it too, so the user learns of a refusal before a restart.
+A checkpoint may come from anyone. The list depends only on the script. It has harmless types and
+functions, what the attributes hold when training begins, and what the methods of their owners use.
+Saving applies it too, so the user learns of a refusal before a restart.
 """
 
 from __future__ import annotations
@@ -15,20 +16,50 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Iterator
 from enum import Enum, EnumMeta
 from functools import cached_property, lru_cache
-from types import BuiltinFunctionType, CodeType, FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FunctionType,
+    MemberDescriptorType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
 
 from keepstep.common.user_code import is_user_file, user_files
-from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, is_module, is_tool_type, module_internals, package_of
+from keepstep.frameworks.attributes.kinds import (
+    CONTAINERS,
+    FUNCTIONS,
+    is_module,
+    is_tool_type,
+    module_internals,
+    package_of,
+)
 from keepstep.state.arrays import isinstance_by_name
 
 AVERAGING = "torch.optim.swa_utils"
-AVERAGING_RULES = {AVERAGING: "get_ema_avg_fn get_ema_multi_avg_fn get_swa_avg_fn get_swa_multi_avg_fn"}
+AVERAGING_RULES = {
+    AVERAGING: "get_ema_avg_fn get_ema_multi_avg_fn get_swa_avg_fn get_swa_multi_avg_fn"
+}
 GENERATORS = {"random": "Random", "numpy.random": "Generator RandomState", "torch": "Generator"}
 BIT_GENERATORS = {"numpy.random": "MT19937 PCG64 PCG64DXSM Philox SFC64"}
 _DATA_TYPES = (*CONTAINERS, Counter, OrderedDict, defaultdict, SimpleNamespace, Namespace)
 _TORCH_TYPES = {"torch": "Size", AVERAGING: "AveragedModel"}
-_CALLABLES = (*_DATA_TYPES, bool, int, float, str, min, max, sum, abs, operator.lt, operator.le, operator.gt, operator.ge)
+_CALLABLES = (
+    *_DATA_TYPES,
+    bool,
+    int,
+    float,
+    str,
+    min,
+    max,
+    sum,
+    abs,
+    operator.lt,
+    operator.le,
+    operator.gt,
+    operator.ge,
+)
 _LIBRARY_CALLABLES = {"keras.ops": "less greater", "numpy": "float16 float32 float64 int32 int64"}
 # Dataclasses and named tuples get these methods. A restore calls none of them.
 _RECORD_METHODS = frozenset(
@@ -58,7 +89,10 @@ _RECORD_METHODS = frozenset(
 
 
 class RestoreAllowlist:
-    """What a restore may build or refer to. ``packages`` count as the script's code even if they are installed."""
+    """What a restore may build or refer to.
+
+    ``packages`` count as the script's code even if they are installed.
+    """
 
     def __init__(self, packages: Collection[str]) -> None:
         self.packages = packages
@@ -74,24 +108,39 @@ class RestoreAllowlist:
         self._held_callables.add(value)
 
     def may_build(self, kind: Any) -> bool:
-        """Whether a restore may create an object of this class, without its constructor, and fill it."""
+        """Whether a restore may create an object of this class, without its constructor, and fill
+        it.
+        """
         if not isinstance(kind, type) or hasattr(kind, "__del__"):
             return False
-        if kind in _DATA_TYPES or is_listed(kind, _TORCH_TYPES) or kind.__module__.startswith(("torch.nn.modules.", "torch.return_types")):
+        if (
+            kind in _DATA_TYPES
+            or is_listed(kind, _TORCH_TYPES)
+            or kind.__module__.startswith(("torch.nn.modules.", "torch.return_types"))
+        ):
             return True
-        if kind in self._held_types or (kind in self._used and (user_files(kind) or not is_tool_type(kind))):
+        if kind in self._held_types or (
+            kind in self._used and (user_files(kind) or not is_tool_type(kind))
+        ):
             return True
         return _is_record(kind)
 
     def may_refer_to(self, value: Any, is_imported: bool = False) -> bool:
-        """Whether a restore may put this existing object into an attribute, where the script may call it.
+        """Whether a restore may put this existing object into an attribute, where the script may
+        call it.
 
-        Imported state gets no helper that the script only names: it could choose the arguments of one that runs a command."""
+        Imported state gets no helper that the script only names: it could choose the arguments of
+        one that runs a command.
+        """
         if isinstance(value, Enum) or isinstance_by_name(value, "torch.dtype"):
             return not callable(value) or type(value) in self._used
         if not isinstance(value, FUNCTIONS):
             return False
-        if value in _CALLABLES or value in self._held_callables or is_listed(value, _LIBRARY_CALLABLES):
+        if (
+            value in _CALLABLES
+            or value in self._held_callables
+            or is_listed(value, _LIBRARY_CALLABLES)
+        ):
             return True
         if value not in self._used:
             return False
@@ -100,7 +149,9 @@ class RestoreAllowlist:
         if is_imported:
             return False
         if isinstance(value, type):
-            return self.may_build(value) and (user_files(value) != () or package_of(value) in self.packages)
+            return self.may_build(value) and (
+                user_files(value) != () or package_of(value) in self.packages
+            )
         return isinstance(value, FunctionType) and self._is_script_function(value)
 
     def _is_script_function(self, function: Any) -> bool:
@@ -108,7 +159,10 @@ class RestoreAllowlist:
 
     @cached_property
     def _used(self) -> set[Any]:
-        """The classes and functions that the held ones name in their code. It follows only the script's own functions."""
+        """The classes and functions that the held ones name in their code.
+
+        It follows only the script's own functions.
+        """
         found: set[Any] = set()
         waiting = [*self._held_types, *self._held_callables]
         while waiting:
@@ -123,22 +177,39 @@ class RestoreAllowlist:
 
 
 def _is_native_functional(value: Any) -> bool:
-    """Whether ``torch.nn.functional`` offers this function from native code, as it does ``gelu``."""
+    """Whether ``torch.nn.functional`` offers this function from native code, as it does
+    ``gelu``.
+    """
     members = getattr(sys.modules.get("torch.nn.functional"), "__dict__", {})
-    return isinstance(value, BuiltinFunctionType) and any(member is value for name, member in members.items() if not name.startswith("_"))
+    return isinstance(value, BuiltinFunctionType) and any(
+        member is value for name, member in members.items() if not name.startswith("_")
+    )
 
 
 def is_listed(value: Any, names_by_module: dict[str, str]) -> bool:
     """Whether the value is one of these members of loaded modules."""
-    loaded = ((vars(sys.modules[module]), names) for module, names in names_by_module.items() if module in sys.modules)
-    return any(name in members and members[name] is value for members, names in loaded for name in names.split())
+    loaded = (
+        (vars(sys.modules[module]), names)
+        for module, names in names_by_module.items()
+        if module in sys.modules
+    )
+    return any(
+        name in members and members[name] is value
+        for members, names in loaded
+        for name in names.split()
+    )
 
 
 def may_set(owner: Any, name: Any) -> bool:
-    """Whether ``name`` is a place for data. That rules out methods, properties, and the internals of Python and torch."""
+    """Whether ``name`` is a place for data.
+
+    That rules out methods, properties, and the internals of Python and torch.
+    """
     if isinstance(owner, dict | list | tuple):
         return True
-    if type(name) is not str or (is_module(owner) and name != "training" and name in module_internals()):
+    if type(name) is not str or (
+        is_module(owner) and name != "training" and name in module_internals()
+    ):
         return False
     kind: type = type(owner)
     return _is_data_field(kind, name)
@@ -149,7 +220,9 @@ def _is_data_field(kind: type, name: str) -> bool:
     if name.startswith("__") and name.endswith("__"):
         return False
     member = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
-    if isinstance(member, MemberDescriptorType | cached_property) or name in getattr(kind, "__dataclass_fields__", ()):
+    if isinstance(member, MemberDescriptorType | cached_property) or name in getattr(
+        kind, "__dataclass_fields__", ()
+    ):
         return True
     return not hasattr(type(member), "__get__")
 
@@ -160,7 +233,11 @@ def find_object(name: list[str]) -> Any:
     It avoids ``getattr``, with which a lazy module would import what the checkpoint names."""
     module, qualified = name
     if "<locals>" in qualified:
-        return [kind for kind in _subclasses(object) if kind.__qualname__ == qualified and kind.__module__ == module][-1]
+        return [
+            kind
+            for kind in _subclasses(object)
+            if kind.__qualname__ == qualified and kind.__module__ == module
+        ][-1]
     found: Any = sys.modules[module]
     for part in qualified.split("."):
         if not issubclass(type(found), ModuleType | type):
@@ -178,9 +255,13 @@ def _subclasses(kind: type) -> Iterator[type]:
 
 def _is_record(kind: type) -> bool:
     """Whether it is a dataclass or a named tuple without methods of its own."""
-    if not hasattr(kind, "__dataclass_fields__") and not (issubclass(kind, tuple) and hasattr(kind, "_fields")):
+    if not hasattr(kind, "__dataclass_fields__") and not (
+        issubclass(kind, tuple) and hasattr(kind, "_fields")
+    ):
         return False
-    members = (item for base in kind.__mro__ if base not in (tuple, object) for item in vars(base).items())
+    members = (
+        item for base in kind.__mro__ if base not in (tuple, object) for item in vars(base).items()
+    )
     return all(name in _RECORD_METHODS for name, member in members if _function_in(member))
 
 
@@ -197,12 +278,18 @@ def _function_in(member: Any) -> Any:
 
 
 def _functions_of(value: Any) -> Iterator[Any]:
-    members = [member for base in value.__mro__ for member in vars(base).values()] if isinstance(value, type) else [value]
+    members = (
+        [member for base in value.__mro__ for member in vars(base).values()]
+        if isinstance(value, type)
+        else [value]
+    )
     return filter(None, map(_function_in, members))
 
 
 def _find_referenced(function: FunctionType, owner: Any) -> list[Any]:
-    """Return the classes and functions that a function takes from its module, its closure, other modules and its class ``owner``."""
+    """Return the classes and functions that a function takes from its module, its closure, other
+    modules and its class ``owner``.
+    """
     names = _names_in(function.__code__)
     values: list[Any] = [function.__globals__.get(name) for name in names]
     values += [sys.modules.get(name) for name in names]  # imported inside the function
@@ -210,7 +297,9 @@ def _find_referenced(function: FunctionType, owner: Any) -> list[Any]:
     while package:  # the same with a relative import
         values += [sys.modules.get(f"{package}.{name}".rstrip(".")) for name in names]
         package = package.rpartition(".")[0]
-    values += [member for name, member in vars(owner).items() if name in names and isinstance(member, type)]
+    values += [
+        member for name, member in vars(owner).items() if name in names and isinstance(member, type)
+    ]
     values += gc.get_referents(*function.__closure__ or ())  # a cell may be empty
     modules: set[ModuleType] = set()
     for value in values:  # it grows, as for `torch.nn.functional.relu`

@@ -1,4 +1,6 @@
-"""Sorts the objects that attributes hold: helpers whose fields are state, and tools such as loggers that have none to save."""
+"""Sorts the objects that attributes hold: helpers whose fields are state, and tools such as loggers
+that have none to save.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.state.tree import SCALARS, is_array
 
 CONTAINERS = (list, tuple, dict, set, frozenset, deque)
-TRAINERS = frozenset({"lightning", "pytorch_lightning", "lightning_fabric", "transformers", "accelerate"})
+TRAINERS = frozenset(
+    {"lightning", "pytorch_lightning", "lightning_fabric", "transformers", "accelerate"}
+)
 KERAS = frozenset({"keras", "tf_keras"})
 # Objects of these packages are connections, displays or settings. The script or its hooks create
 # them again.
@@ -59,10 +63,24 @@ _TOOLS = TRAINERS | {
     "trackio",
     "swanlab",
 }
-_TOOL_MODULES = ("torch.utils.", "torch.accelerator", "torch.profiler", "torch.distributed.", "tensorflow.python.ops.summary")
+_TOOL_MODULES = (
+    "torch.utils.",
+    "torch.accelerator",
+    "torch.profiler",
+    "torch.distributed.",
+    "tensorflow.python.ops.summary",
+)
 _CSV_TYPES = (type(csv.reader([])), type(csv.writer(io.StringIO())), type(csv.reader([]).dialect))
 FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, type)
-_TOOL_TYPES = (*FUNCTIONS, types.MethodType, types.ModuleType, io.IOBase, np.ufunc, partial, weakref.ref)
+_TOOL_TYPES = (
+    *FUNCTIONS,
+    types.MethodType,
+    types.ModuleType,
+    io.IOBase,
+    np.ufunc,
+    partial,
+    weakref.ref,
+)
 # A search that begins with a literal is much faster.
 _ASSIGNED = re.compile(r"self\.(?<=\bself\.)(\w+)(?:: [^=\n]+)? = ")
 
@@ -78,40 +96,63 @@ def is_module(value: Any) -> bool:
 
 
 def has_state_dict(value: Any) -> bool:
-    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict") and not is_module(value)
+    return (
+        hasattr(type(value), "state_dict")
+        and hasattr(type(value), "load_state_dict")
+        and not is_module(value)
+    )
 
 
 def is_tool(value: Any) -> bool:
-    """Whether the value is a tool rather than training state, such as a function, a file, a tracker or a dataset."""
+    """Whether the value is a tool rather than training state, such as a function, a file, a tracker
+    or a dataset.
+    """
     kind: type = type(value)
-    return isinstance(value, _TOOL_TYPES) or (not is_module(value) and not isinstance(value, CONTAINERS) and is_tool_type(kind))
+    return isinstance(value, _TOOL_TYPES) or (
+        not is_module(value) and not isinstance(value, CONTAINERS) and is_tool_type(kind)
+    )
 
 
 @cache
 def is_tool_type(kind: type) -> bool:
     if kind in _CSV_TYPES:
         return True
-    if package_of(kind) not in _TOOLS and any(package_of(base) in _TOOLS and base.__name__.endswith("Callback") for base in kind.__mro__):
+    if package_of(kind) not in _TOOLS and any(
+        package_of(base) in _TOOLS and base.__name__.endswith("Callback") for base in kind.__mro__
+    ):
         return False  # the user's own, inside another one
     return any(
-        package_of(base) in _TOOLS or str(base.__module__).startswith(_TOOL_MODULES) or _is_device_object(base) for base in kind.__mro__
+        package_of(base) in _TOOLS
+        or str(base.__module__).startswith(_TOOL_MODULES)
+        or _is_device_object(base)
+        for base in kind.__mro__
     )
 
 
 def _is_device_object(kind: type) -> bool:
-    """Whether it is a stream, an event, a graph or the like of the accelerator. Its gradient scaler is state."""
+    """Whether it is a stream, an event, a graph or the like of the accelerator.
+
+    Its gradient scaler is state.
+    """
     torch = sys.modules.get("torch")
     if torch is None or kind in (torch.Stream, torch.Event):
         return torch is not None
     accelerator = accelerator_type()
     module = f"{kind.__module__}."
-    return accelerator is not None and module.startswith(f"torch.{accelerator}.") and ".amp." not in module
+    return (
+        accelerator is not None
+        and module.startswith(f"torch.{accelerator}.")
+        and ".amp." not in module
+    )
 
 
 def is_helper(value: Any, packages: Collection[str]) -> bool:
-    """Whether the fields of an object are its state. ``packages`` count as the user's code even if they are installed.
+    """Whether the fields of an object are its state.
 
-    An object of another package qualifies only if it holds nothing but data, as a meter does. It may be a client or a cache otherwise."""
+    ``packages`` count as the user's code even if they are installed. An object of another package
+    qualifies only if it holds nothing but data, as a meter does. It may be a client or a cache
+    otherwise.
+    """
     kind: Any = type(value)
     if is_module(value) or kind is types.SimpleNamespace:
         return True
@@ -123,19 +164,29 @@ def is_helper(value: Any, packages: Collection[str]) -> bool:
 
 
 def _is_data(value: Any) -> bool:
-    return type(value) in SCALARS or isinstance(value, (*CONTAINERS, PurePath)) or is_array(value, type(value)) or is_module(value)
+    return (
+        type(value) in SCALARS
+        or isinstance(value, (*CONTAINERS, PurePath))
+        or is_array(value, type(value))
+        or is_module(value)
+    )
 
 
 @cache
 def _is_installed(kind: type) -> bool:
     file = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
-    return "-packages/" in file or (package_of(kind) in sys.stdlib_module_names and (not file or file.startswith(sys.base_prefix)))
+    return "-packages/" in file or (
+        package_of(kind) in sys.stdlib_module_names
+        and (not file or file.startswith(sys.base_prefix))
+    )
 
 
 def fields_of(value: Any, weights: bool = True) -> dict[Any, Any]:
     """Return the attributes of an object, or the items of a dict, list or tuple.
 
-    ``weights=False`` leaves out the children and the mode of a torch module, and all that its ``state_dict`` has."""
+    ``weights=False`` leaves out the children and the mode of a torch module, and all that its
+    ``state_dict`` has.
+    """
     if isinstance(value, dict):
         return dict(value)
     if isinstance(value, list | tuple):
@@ -147,8 +198,18 @@ def fields_of(value: Any, weights: bool = True) -> dict[Any, Any]:
     internal = module_internals()
     plain = {name: item for name, item in found.items() if name not in internal}
     if weights:
-        return {**plain, "training": value.training, **value._parameters, **value._buffers, **value._modules}
-    return plain | {name: value._buffers[name] for name in value._non_persistent_buffers_set if name in value._buffers}
+        return {
+            **plain,
+            "training": value.training,
+            **value._parameters,
+            **value._buffers,
+            **value._modules,
+        }
+    return plain | {
+        name: value._buffers[name]
+        for name in value._non_persistent_buffers_set
+        if name in value._buffers
+    }
 
 
 def set_field(owner: Any, name: Any, value: Any) -> None:
@@ -162,7 +223,12 @@ def set_field(owner: Any, name: Any, value: Any) -> None:
 
 @cache
 def _slots(kind: type) -> list[str]:
-    members = (member for base in kind.__mro__ for member in vars(base).values() if isinstance(member, types.MemberDescriptorType))
+    members = (
+        member
+        for base in kind.__mro__
+        for member in vars(base).values()
+        if isinstance(member, types.MemberDescriptorType)
+    )
     return [member.__name__ for member in members if not member.__name__.startswith("__")]
 
 
@@ -172,14 +238,28 @@ def module_internals() -> frozenset[str]:
 
 
 def find_library_attributes(packages: frozenset[str], owner: Any) -> frozenset[str]:
-    """Return the attributes that the base classes from ``packages`` assign. That tells a library's attributes from those of a subclass."""
+    """Return the attributes that the base classes from ``packages`` assign.
+
+    That tells a library's attributes from those of a subclass.
+    """
     bases: list[type] = [base for base in type(owner).__mro__ if package_of(base) in packages]
-    return frozenset().union(*(_find_assigned_names(base) for base in bases if not base.__module__.startswith("transformers.models.")))
+    return frozenset().union(
+        *(
+            _find_assigned_names(base)
+            for base in bases
+            if not base.__module__.startswith("transformers.models.")
+        )
+    )
 
 
 @cache
 def _find_assigned_names(kind: type) -> frozenset[str]:
     # Parsing the source or its bytecode would slow down every restart.
-    source = "".join(linecache.getlines(getattr(sys.modules.get(kind.__module__), "__file__", None) or ""))
-    body = source.partition(f"\nclass {kind.__name__}(")[2] or source.partition(f"\nclass {kind.__name__}:")[2]
+    source = "".join(
+        linecache.getlines(getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
+    )
+    body = (
+        source.partition(f"\nclass {kind.__name__}(")[2]
+        or source.partition(f"\nclass {kind.__name__}:")[2]
+    )
     return frozenset(_ASSIGNED.findall(body.partition("\nclass ")[0]))

@@ -1,6 +1,8 @@
-"""Notices whether the value of an attribute has changed in place, at a cost that does not grow with its size.
+"""Notices whether the value of an attribute has changed in place, at a cost that does not grow with
+its size.
 
-A large constant, such as a dataset or a frozen teacher, is never copied or read in full. Of a large array or container we compare a sample.
+A large constant, such as a dataset or a frozen teacher, is never copied or read in full. Of a large
+array or container we compare a sample.
 """
 
 from __future__ import annotations
@@ -17,7 +19,15 @@ import numpy as np
 import xxhash
 
 from keepstep.frameworks.attributes.allowlist import RestoreAllowlist, may_set
-from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, fields_of, has_state_dict, is_helper, is_module, is_tool
+from keepstep.frameworks.attributes.kinds import (
+    CONTAINERS,
+    FUNCTIONS,
+    fields_of,
+    has_state_dict,
+    is_helper,
+    is_module,
+    is_tool,
+)
 from keepstep.frameworks.attributes.values import (
     MAX_DEPTH,
     KnownObjects,
@@ -27,7 +37,11 @@ from keepstep.frameworks.attributes.values import (
     ValueSaver,
     fill_container,
 )
-from keepstep.frameworks.tensorflow.keras_variables import assign_variables, read_variables, variables_of
+from keepstep.frameworks.tensorflow.keras_variables import (
+    assign_variables,
+    read_variables,
+    variables_of,
+)
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.elastic import copy_tree, trees_equal
 from keepstep.state.in_place import write_in_place
@@ -42,13 +56,19 @@ COMPARED_ITEMS = 4096  # of a container, by identity
 WATCHED_ITEMS = 256
 WATCHED_ARRAYS = 2048
 SAMPLED_ITEMS = 32
-SHARDED = ("deepspeed.DeepSpeedEngine", "torch.distributed.fsdp.FullyShardedDataParallel", "torch.distributed.fsdp.FSDPModule")
+SHARDED = (
+    "deepspeed.DeepSpeedEngine",
+    "torch.distributed.fsdp.FullyShardedDataParallel",
+    "torch.distributed.fsdp.FSDPModule",
+)
 
 
 class ValueWatch:
-    """A value as it was when training began. This base class is for values that cannot change in place, or whose changes are no state.
+    """A value as it was when training began.
 
-    Once ``dirty``, the attribute is saved even if it changes back."""
+    This base class is for values that cannot change in place, or whose changes are no state. Once
+    ``dirty``, the attribute is saved even if it changes back.
+    """
 
     def __init__(self, value: Any) -> None:
         self.value = value
@@ -83,7 +103,9 @@ def make_sample_index(shape: Sequence[int], count: int) -> tuple[Any, ...]:
 class _ArrayWatch(ValueWatch):
     def __init__(self, value: Any) -> None:
         super().__init__(value)
-        self._sample = ... if value.nbytes <= WHOLE_BYTES else make_sample_index(value.shape, SAMPLED_VALUES)
+        self._sample = (
+            ... if value.nbytes <= WHOLE_BYTES else make_sample_index(value.shape, SAMPLED_VALUES)
+        )
         self._initial = self._checksum()
 
     def _checksum(self) -> int:
@@ -100,12 +122,19 @@ class _ArrayWatch(ValueWatch):
 
 
 class _TensorWatch(ValueWatch):
-    """torch counts the writes to a tensor. The sample finds those through ``.data``, which it does not count."""
+    """torch counts the writes to a tensor.
+
+    The sample finds those through ``.data``, which it does not count.
+    """
 
     def __init__(self, value: Any) -> None:
         super().__init__(value)
         torch = sys.modules["torch"]
-        dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided and not value.is_meta
+        dense = (
+            type(value) in (torch.Tensor, torch.nn.Parameter)
+            and value.layout is torch.strided
+            and not value.is_meta
+        )
         self._writes = None if value.is_inference() else value._version
         self._shape = value.shape
         self._sample = make_sample_index(value.shape, SAMPLED_IN_TENSOR)
@@ -113,13 +142,17 @@ class _TensorWatch(ValueWatch):
 
     def changed(self) -> bool:
         value = self.value
-        if value.shape != self._shape or (self._writes is not None and value._version != self._writes):
+        if value.shape != self._shape or (
+            self._writes is not None and value._version != self._writes
+        ):
             return True
         if self._initial is None:
             return False
         now = value.detach()[self._sample].to(self._initial.device)
         # NaN.
-        return now.dtype != self._initial.dtype or not (now.equal(self._initial) or trees_equal(now.cpu(), self._initial.cpu()))
+        return now.dtype != self._initial.dtype or not (
+            now.equal(self._initial) or trees_equal(now.cpu(), self._initial.cpu())
+        )
 
     def save(self, saver: ValueSaver, path: str) -> Any:
         return saver.save(self.value, path)
@@ -133,7 +166,10 @@ class _TensorWatch(ValueWatch):
 
 
 class _StatefulWatch(ValueWatch):
-    """A random generator, or an object with a ``state_dict``. The latter may be large, so it is saved without a comparison."""
+    """A random generator, or an object with a ``state_dict``.
+
+    The latter may be large, so it is saved without a comparison.
+    """
 
     def __init__(self, value: Any) -> None:
         super().__init__(value)
@@ -150,16 +186,24 @@ class _StatefulWatch(ValueWatch):
 
 
 class _VariablesWatch(ValueWatch):
-    """A Keras object. Its variables can only be read whole, so we compare the small ones, and the smallest of the others."""
+    """A Keras object.
+
+    Its variables can only be read whole, so we compare the small ones, and the smallest of the
+    others.
+    """
 
     def __init__(self, value: Any) -> None:
         super().__init__(value)
         ordered = sorted(variables_of(value) or [], key=lambda variable: math.prod(variable.shape))
-        self._compared = ordered[: 1 + sum(math.prod(variable.shape) <= SAMPLED_VALUES for variable in ordered)]
+        self._compared = ordered[
+            : 1 + sum(math.prod(variable.shape) <= SAMPLED_VALUES for variable in ordered)
+        ]
         self._count, self._initial = len(ordered), copy_tree(read_variables(self._compared))
 
     def changed(self) -> bool:
-        return len(variables_of(self.value) or []) != self._count or not trees_equal(self._initial, read_variables(self._compared))
+        return len(variables_of(self.value) or []) != self._count or not trees_equal(
+            self._initial, read_variables(self._compared)
+        )
 
     def save(self, saver: ValueSaver, path: str) -> Any:
         return read_variables(variables_of(self.value) or [])
@@ -179,7 +223,10 @@ class ContainerWatch(ValueWatch):
         value = self.value
         if isinstance(value, list | tuple):
             return list(value[:: len(value) // COMPARED_ITEMS + 1])
-        return [*islice(value, COMPARED_ITEMS), *islice(value.values() if isinstance(value, dict) else (), COMPARED_ITEMS)]
+        return [
+            *islice(value, COMPARED_ITEMS),
+            *islice(value.values() if isinstance(value, dict) else (), COMPARED_ITEMS),
+        ]
 
     def changed(self) -> bool:
         if len(self.value) != self._length or not all(map(is_, self._sample(), self._initial)):
@@ -196,31 +243,54 @@ class ContainerWatch(ValueWatch):
 
 
 class FieldsWatch(ValueWatch):
-    """An object or a short container whose fields are saved one by one. ``skipped`` names those that are not ours to save."""
+    """An object or a short container whose fields are saved one by one.
 
-    def __init__(self, value: Any, watcher: WatchFactory, depth: int, weights: bool = True, skipped: Collection[str] = ()) -> None:
+    ``skipped`` names those that are not ours to save.
+    """
+
+    def __init__(
+        self,
+        value: Any,
+        watcher: WatchFactory,
+        depth: int,
+        weights: bool = True,
+        skipped: Collection[str] = (),
+    ) -> None:
         super().__init__(value)
         self._weights = weights
         self._skipped = skipped
         self.locked: Collection[str] = ()  # fields that keep the script's value
         watcher.allowlist.add_type(type(value))
         self.watches = {key: watcher.watch(item, depth + 1) for key, item in self.fields().items()}
-        is_layer = is_module(value) and not (weights or isinstance(value, CONTAINERS)) and not value._non_persistent_buffers_set
+        is_layer = (
+            is_module(value)
+            and not (weights or isinstance(value, CONTAINERS))
+            and not value._non_persistent_buffers_set
+        )
         is_constant = is_layer and all(type(watch) is ValueWatch for watch in self.watches.values())
         self._constant_names = list(vars(value)) if is_constant else None
 
     def fields(self) -> dict[Any, Any]:
         found = fields_of(self.value, self._weights)
-        return {key: item for key, item in found.items() if key not in self._skipped} if self._skipped else found
+        return (
+            {key: item for key, item in found.items() if key not in self._skipped}
+            if self._skipped
+            else found
+        )
 
     def is_untouched(self) -> bool:
-        """Whether it is a torch module that holds only its first constants. That is far faster than ``fields``, and true of most layers."""
+        """Whether it is a torch module that holds only its first constants.
+
+        That is far faster than ``fields``, and true of most layers.
+        """
         if self._constant_names is None:
             return False
         now = vars(self.value)
         if list(now) != self._constant_names or now["_non_persistent_buffers_set"]:
             return False
-        return all(now[key] is watch.value and not watch.dirty for key, watch in self.watches.items())
+        return all(
+            now[key] is watch.value and not watch.dirty for key, watch in self.watches.items()
+        )
 
     def rewind(self, earlier: FieldsWatch, keys: Iterable[Any]) -> None:
         """Compare these fields with their values in ``earlier`` from now on."""
@@ -236,18 +306,25 @@ class FieldsWatch(ValueWatch):
             return False
         if key in self.watches:
             return True
-        return may_set(self.value, key) and not (is_module(self.value) and not self._weights and key in self.value._modules)
+        return may_set(self.value, key) and not (
+            is_module(self.value) and not self._weights and key in self.value._modules
+        )
 
     @property
     def by_field(self) -> bool:
-        """False once a container has gained, lost or moved items. It is saved whole from then on."""
+        """False once a container has gained, lost or moved items.
+
+        It is saved whole from then on.
+        """
         if isinstance(self.value, dict | list):
             return not self.dirty and list(self.fields()) == list(self.watches)
         return True
 
     def changed(self) -> bool:
         now = self.fields()
-        return list(now) != list(self.watches) or any(now[key] is not watch.value or watch.changed() for key, watch in self.watches.items())
+        return list(now) != list(self.watches) or any(
+            now[key] is not watch.value or watch.changed() for key, watch in self.watches.items()
+        )
 
     def save(self, saver: ValueSaver, path: str) -> ValueNode:
         return saver.items(self.value, path)
@@ -257,7 +334,10 @@ class FieldsWatch(ValueWatch):
 
 
 class WatchFactory:
-    """Creates watches. An object that several attributes hold is watched at the first of them. It fills ``allowlist``."""
+    """Creates watches.
+
+    An object that several attributes hold is watched at the first of them. It fills ``allowlist``.
+    """
 
     def __init__(self, known: KnownObjects, allowlist: RestoreAllowlist) -> None:
         self.known = known
@@ -267,13 +347,23 @@ class WatchFactory:
     def watch(self, value: Any, depth: int = 0) -> ValueWatch:
         if isinstance(value, FUNCTIONS):
             self.allowlist.add_callable(value)
-        if type(value) in SCALARS or depth > MAX_DEPTH or id(value) in self.watched or self.known.reference(value) or is_tool(value):
+        if (
+            type(value) in SCALARS
+            or depth > MAX_DEPTH
+            or id(value) in self.watched
+            or self.known.reference(value)
+            or is_tool(value)
+        ):
             return ValueWatch(value)
         self.watched.add(id(value))
         if isinstance(value, np.ndarray):
             return _ArrayWatch(value)
         if is_torch_tensor(value):
-            return ValueWatch(value) if type(value).__name__.startswith("Uninitialized") else _TensorWatch(value)
+            return (
+                ValueWatch(value)
+                if type(value).__name__.startswith("Uninitialized")
+                else _TensorWatch(value)
+            )
         if isinstance(value, CONTAINERS):
             return self._container(value, depth)
         if isinstance_by_name(value, *SHARDED) or (is_module(value) and "ds_id" in vars(value)):
@@ -302,7 +392,15 @@ class WatchFactory:
             return FieldsWatch(value, self, depth)
         if short and isinstance(value, list | tuple) and not SCALARS.issuperset(map(type, value)):
             return FieldsWatch(value, self, depth)
-        sample = items if short else islice(items, 0, COMPARED_ITEMS, min(len(value), COMPARED_ITEMS) // SAMPLED_ITEMS | 1)
+        sample = (
+            items
+            if short
+            else islice(
+                items, 0, COMPARED_ITEMS, min(len(value), COMPARED_ITEMS) // SAMPLED_ITEMS | 1
+            )
+        )
         if not short or type(value) not in (tuple, frozenset):
-            return ContainerWatch(value, [self.watch(item, depth + 1) for item in sample if type(item) not in SCALARS])
+            return ContainerWatch(
+                value, [self.watch(item, depth + 1) for item in sample if type(item) not in SCALARS]
+            )
         return ValueWatch(value)

@@ -1,7 +1,8 @@
 """The job's compilation cache, so that a restart does not compile again.
 
-JAX's own cache does not suit ranks that get killed. It writes entries in place and never replaces a torn one. And only rank 0 writes,
-although the entries differ by rank on CPUs, and nodes may not share a folder.
+JAX's own cache does not suit ranks that get killed. It writes entries in place and never replaces a
+torn one. And only rank 0 writes, although the entries differ by rank on CPUs, and nodes may not
+share a folder.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ CHECKSUM_BYTES = 4
 
 
 class CompilationCache:
-    """One file per entry, which appears whole or not at all. It starts with a checksum, because JAX's zstd format has none."""
+    """One file per entry, which appears whole or not at all.
+
+    It starts with a checksum, because JAX's zstd format has none.
+    """
 
     def __init__(self, folder: Path, max_bytes: int = MAX_BYTES, writers: int = 1) -> None:
         # JAX reads ``_path``.
@@ -78,7 +82,9 @@ def use_job_cache() -> None:
         if path != folder:  # the script has chosen its own
             return open_cache(path)
         # On CPUs, each rank has other entries. On GPUs, all write the same ones.
-        return CompilationCache(Path(path), writers=jax.process_count() if jax.default_backend() == "cpu" else 1), path
+        return CompilationCache(
+            Path(path), writers=jax.process_count() if jax.default_backend() == "cpu" else 1
+        ), path
 
     def write(original: Any, *args: Any, **options: Any) -> None:
         chosen = _write if jax.config.jax_compilation_cache_dir == folder else original
@@ -89,11 +95,18 @@ def use_job_cache() -> None:
     jax.config.update("jax_compilation_cache_dir", folder)
 
 
-def _write(key: str, seconds: float, name: str, backend: Any, executable: Any, host_callbacks: Any = ()) -> None:
+def _write(
+    key: str, seconds: float, name: str, backend: Any, executable: Any, host_callbacks: Any = ()
+) -> None:
     # Their addresses are valid in this process only; newer versions bind them on loading.
     if host_callbacks:
         return
     try:
-        jax._src.compilation_cache.put_executable_and_time(key, name, executable, backend, int(seconds))
+        jax._src.compilation_cache.put_executable_and_time(
+            key, name, executable, backend, int(seconds)
+        )
     except Exception as error:
-        warnings.warn(f"keepstep: Cannot cache {name} ({error}). A restart will compile it again", stacklevel=1)
+        warnings.warn(
+            f"keepstep: Cannot cache {name} ({error}). A restart will compile it again",
+            stacklevel=1,
+        )

@@ -1,7 +1,10 @@
-"""Makes ``jax.distributed`` work under KeepStep, also in scripts that never import KeepStep. Importing this module installs the hooks.
+"""Makes ``jax.distributed`` work under KeepStep, also in scripts that never import KeepStep.
 
-``initialize()`` finds the other ranks without arguments. KeepStep alone decides when a rank has failed and what SIGTERM means.
-If the hooks do not fit the installed version, JAX works as it does alone, and the job gets a warning.
+Importing this module installs the hooks.
+
+``initialize()`` finds the other ranks without arguments. KeepStep alone decides when a rank has
+failed and what SIGTERM means. If the hooks do not fit the installed version, JAX works as it does
+alone, and the job gets a warning.
 """
 
 from __future__ import annotations
@@ -36,8 +39,12 @@ POLL_S = 0.005
 POLL_LIMIT_S = 30.0
 HEARTBEAT_S = 10  # of older versions, which count missing heartbeats
 _NO_LIMITS = {
-    **dict.fromkeys(("initialization_timeout", "heartbeat_timeout_seconds", "shutdown_timeout_seconds"), NEVER_S),
-    **dict.fromkeys(("service_max_missing_heartbeats", "client_max_missing_heartbeats"), NEVER_S // HEARTBEAT_S),
+    **dict.fromkeys(
+        ("initialization_timeout", "heartbeat_timeout_seconds", "shutdown_timeout_seconds"), NEVER_S
+    ),
+    **dict.fromkeys(
+        ("service_max_missing_heartbeats", "client_max_missing_heartbeats"), NEVER_S // HEARTBEAT_S
+    ),
 }
 _CPU_COLLECTIVES = "jax_cpu_collectives_implementation"
 
@@ -59,7 +66,10 @@ def _check_version() -> None:
 
 
 def choose_rank_gpus(local_rank: int, local_world_size: int, visible: str) -> list[int] | None:
-    """Return a rank's share of the GPUs in ``visible``, a list with commas, by position. None means all."""
+    """Return a rank's share of the GPUs in ``visible``, a list with commas, by position.
+
+    None means all.
+    """
     if local_world_size == 1:
         return None
     count = len(visible.split(",")) if visible else local_world_size
@@ -68,7 +78,10 @@ def choose_rank_gpus(local_rank: int, local_world_size: int, visible: str) -> li
 
 
 def join_ranks(**given: Any) -> None:
-    """Join the other ranks, unless that is done. ``given`` are the script's arguments for ``jax.distributed.initialize``."""
+    """Join the other ranks, unless that is done.
+
+    ``given`` are the script's arguments for ``jax.distributed.initialize``.
+    """
     environment = read_environment()
     place = environment.place
     _check_version()
@@ -77,8 +90,13 @@ def join_ranks(**given: Any) -> None:
         return
     options: dict[str, Any] = {"num_processes": place.world_size, "process_id": place.rank}
     if "JAX_LOCAL_DEVICE_IDS" not in os.environ:
-        options["local_device_ids"] = choose_rank_gpus(place.local_rank, place.local_world_size, listed_gpus(os.environ))
-    ours = os.environ.get("JAX_COORDINATOR_ADDRESS") or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
+        options["local_device_ids"] = choose_rank_gpus(
+            place.local_rank, place.local_world_size, listed_gpus(os.environ)
+        )
+    ours = (
+        os.environ.get("JAX_COORDINATOR_ADDRESS")
+        or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
+    )
     if given.get("coordinator_address", ours) == ours:
         # By default, JAX listens on all addresses.
         options["coordinator_address"] = options["coordinator_bind_address"] = ours
@@ -88,7 +106,11 @@ def join_ranks(**given: Any) -> None:
     options |= given | {"cluster_detection_method": "deactivate"}
     initialize = partial(type(_state()).initialize, _state())  # without our wrapper
     if environment.shm:
-        options |= {name: limit for name, limit in _NO_LIMITS.items() if name in inspect.signature(initialize).parameters}
+        options |= {
+            name: limit
+            for name, limit in _NO_LIMITS.items()
+            if name in inspect.signature(initialize).parameters
+        }
     _configure_gloo()
     with cut_untrusted_peers("JAX's coordination service"):
         initialize(**options)
@@ -121,7 +143,10 @@ def _configure_gloo() -> None:
 
 
 def connect_devices() -> None:
-    """Open gloo's connections now. JAX allows 30 s for that in the first collective, too little if only one rank has to compile it."""
+    """Open gloo's connections now.
+
+    JAX allows 30 s for that in the first collective, too little if only one rank has to compile it.
+    """
     if jax.process_count() > 1 and jax.default_backend() == "cpu":
         _state().client.wait_at_barrier("keepstep/connect", NEVER_S * 1000)
         sync_global_devices("keepstep/connect")
@@ -132,7 +157,10 @@ def _wait_for_listener(address: str) -> None:
     host, _, port = address.rpartition(":")
     deadline = time.monotonic() + POLL_LIMIT_S
     while time.monotonic() < deadline:
-        with contextlib.suppress(OSError), socket.create_connection((host.strip("[]"), int(port)), timeout=1):
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection((host.strip("[]"), int(port)), timeout=1),
+        ):
             return
         time.sleep(POLL_S)
 
@@ -145,20 +173,31 @@ def _initialize(initialize: Any, /, *args: Any, **options: Any) -> None:
         initialize(*args, **options)
 
 
-def _initialize_unguarded(mismatch: PatchMismatch, initialize: Any, /, *args: Any, **options: Any) -> None:
+def _initialize_unguarded(
+    mismatch: PatchMismatch, initialize: Any, /, *args: Any, **options: Any
+) -> None:
     JOIN.report_failure(mismatch)
     initialize(*args, **options)
 
 
 def _shutdown(shutdown: Any) -> None:
-    """Leave the shutdown to the exit handlers if the script is failing, as in a ``finally`` block. See ``_exit_if_failed``."""
+    """Leave the shutdown to the exit handlers if the script is failing, as in a ``finally`` block.
+
+    See ``_exit_if_failed``.
+    """
     error = sys.exc_info()[1]
-    if error is None or (isinstance(error, SystemExit) and not error.code) or not read_environment().launched:
+    if (
+        error is None
+        or (isinstance(error, SystemExit) and not error.code)
+        or not read_environment().launched
+    ):
         shutdown()
 
 
 class _RecordedExit(SystemExit):
-    """Records the exit code of a script that our launcher does not run itself, such as one behind a shell."""
+    """Records the exit code of a script that our launcher does not run itself, such as one behind a
+    shell.
+    """
 
     def __getattribute__(self, name: str) -> Any:
         value = super().__getattribute__(name)
@@ -175,7 +214,10 @@ def _exit(leave: Any, code: Any = None, /) -> None:
 
 
 def _exit_if_failed() -> None:
-    """Skip JAX's exit handler after a failure. It waits for the other ranks, while they wait for this one."""
+    """Skip JAX's exit handler after a failure.
+
+    It waits for the other ranks, while they wait for this one.
+    """
     code = exit_status.exit_code or int(hasattr(sys, "last_value"))
     if code and has_joined():
         with contextlib.suppress(OSError, ValueError):
@@ -221,7 +263,10 @@ install_hooks()
 
 
 def check_at_first_use() -> None:
-    """Check the GPUs when JAX starts its backends. Any earlier would start them before the script can configure them."""
+    """Check the GPUs when JAX starts its backends.
+
+    Any earlier would start them before the script can configure them.
+    """
     GPU_CHECK.check(jax=jax)
     original = jax._src.xla_bridge.backends
 
@@ -230,7 +275,11 @@ def check_at_first_use() -> None:
         if read_gpu_assignment() is not None:
             # Else the user has chosen, and JAX raises an error by itself.
             if not jax.config.jax_platforms:
-                seen = sum(backend.local_device_count() for name, backend in backends.items() if name != "cpu")
+                seen = sum(
+                    backend.local_device_count()
+                    for name, backend in backends.items()
+                    if name != "cpu"
+                )
                 require_gpus("JAX", seen, shares=read_environment().place.local_world_size)
             undo.close()
         return backends

@@ -20,13 +20,39 @@ PARAMETERS = ("params", "parameters")
 
 
 def gradient_bytes(trees: Mapping[str, Any]) -> int | None:
-    """JAX marks no array as trainable. So count those for which Optax keeps a moment, or else those that the script calls parameters."""
-    found = [moment for node in jax.tree.leaves(trees, is_leaf=_has_moment) if (moment := _moment(node)) is not None]
+    """JAX marks no array as trainable.
+
+    So count those for which Optax keeps a moment, or else those that the script calls parameters.
+    """
+    found = [
+        moment
+        for node in jax.tree.leaves(trees, is_leaf=_has_moment)
+        if (moment := _moment(node)) is not None
+    ]
     if not found:
-        holders = [trees, *(tree if isinstance(tree, Mapping) else getattr(tree, "__dict__", {}) for tree in trees.values())]
-        found = next(filter(None, ([holder[name] for name in PARAMETERS if name in holder] for holder in holders)), [])
+        holders = [
+            trees,
+            *(
+                tree if isinstance(tree, Mapping) else getattr(tree, "__dict__", {})
+                for tree in trees.values()
+            ),
+        ]
+        found = next(
+            filter(
+                None,
+                ([holder[name] for name in PARAMETERS if name in holder] for holder in holders),
+            ),
+            [],
+        )
     arrays = [leaf for leaf in jax.tree.leaves(found) if isinstance(leaf, jax.Array)]
-    return sum(array.nbytes for array in arrays if jax.dtypes.issubdtype(array.dtype, jax.numpy.inexact)) or None
+    return (
+        sum(
+            array.nbytes
+            for array in arrays
+            if jax.dtypes.issubdtype(array.dtype, jax.numpy.inexact)
+        )
+        or None
+    )
 
 
 def _moment(node: Any) -> Any:
@@ -53,7 +79,11 @@ def read_trace_events(file: Path) -> Iterator[TraceEvent]:
         for lane, line in enumerate(plane.lines):
             has_kernels = plane.name.startswith(GPU) and line.name.startswith(STREAM)
             for event in line.events:
-                if has_kernels or event.name == STEP_MARK or (on_cpu and plane.name == HOST and _is_operation(event)):
+                if (
+                    has_kernels
+                    or event.name == STEP_MARK
+                    or (on_cpu and plane.name == HOST and _is_operation(event))
+                ):
                     yield TraceEvent(plane.name, lane, event.name, event.start_ns, event.end_ns)
 
 
@@ -66,7 +96,18 @@ def prepare_all_reduce(values: Any) -> PreparedAllReduce:
     mesh = Mesh(jax.devices(), "all")
     split = PartitionSpec("all")
     local = jax.local_device_count()
-    copies = jax.make_array_from_process_local_data(NamedSharding(mesh, split), np.tile(values / local, local))
-    shard_map = getattr(jax, "shard_map", None) or import_module("jax.experimental.shard_map").shard_map
-    summed = jax.jit(shard_map(partial(jax.lax.psum, axis_name="all"), mesh=mesh, in_specs=split, out_specs=PartitionSpec()))
+    copies = jax.make_array_from_process_local_data(
+        NamedSharding(mesh, split), np.tile(values / local, local)
+    )
+    shard_map = (
+        getattr(jax, "shard_map", None) or import_module("jax.experimental.shard_map").shard_map
+    )
+    summed = jax.jit(
+        shard_map(
+            partial(jax.lax.psum, axis_name="all"),
+            mesh=mesh,
+            in_specs=split,
+            out_specs=PartitionSpec(),
+        )
+    )
     return PreparedAllReduce(lambda: summed(copies).block_until_ready(), np.asarray)

@@ -1,8 +1,9 @@
 """The adapter for PyTorch: it joins the process group and decides which state all ranks share.
 
-Ranks share the parameters that DistributedDataParallel or DeepSpeed replicates, and the state of optimizers that have only such
-parameters. All other state belongs to its rank: buffers (batch norm statistics differ between ranks until the next forward pass), modules
-outside DDP, schedulers, data and random generators. A script that runs alone gets a group of one, so that DDP works there too.
+Ranks share the parameters that DistributedDataParallel or DeepSpeed replicates, and the state of
+optimizers that have only such parameters. All other state belongs to its rank: buffers (batch norm
+statistics differ between ranks until the next forward pass), modules outside DDP, schedulers, data
+and random generators. A script that runs alone gets a group of one, so that DDP works there too.
 """
 
 from __future__ import annotations
@@ -25,7 +26,12 @@ from keepstep.common.network.agreement import KeyValueStore
 from keepstep.dataloading.sources import begin_restored_epoch
 from keepstep.frameworks.base import AllReduce, CopyGate, FrameworkAdapter
 from keepstep.frameworks.plain import refuse_unsupported_part
-from keepstep.frameworks.pytorch.device import CPU, choose_device, device_random_state, set_device_random_state
+from keepstep.frameworks.pytorch.device import (
+    CPU,
+    choose_device,
+    device_random_state,
+    set_device_random_state,
+)
 from keepstep.frameworks.pytorch.distributed import gloo_threads
 from keepstep.frameworks.pytorch.distributed.default_group import create_group
 from keepstep.frameworks.pytorch.distributed.process_groups import watch_collectives
@@ -34,17 +40,34 @@ from keepstep.frameworks.pytorch.monitoring import measurements, sizes
 from keepstep.frameworks.pytorch.monitoring.device_queue import TorchQueue
 from keepstep.frameworks.pytorch.monitoring.profiler import record_trace
 from keepstep.frameworks.pytorch.monitoring.timing import TimingHooks
-from keepstep.frameworks.pytorch.state.accumulation import AccumulationTracker, ranks_may_drift, restore_window
+from keepstep.frameworks.pytorch.state.accumulation import (
+    AccumulationTracker,
+    ranks_may_drift,
+    restore_window,
+)
 from keepstep.frameworks.pytorch.state.ddp_buckets import BucketOrder, track_bucket_orders
-from keepstep.frameworks.pytorch.state.deepspeed import DeepSpeedState, find_engine_state, is_replicated, is_saved_by
+from keepstep.frameworks.pytorch.state.deepspeed import (
+    DeepSpeedState,
+    find_engine_state,
+    is_replicated,
+    is_saved_by,
+)
 from keepstep.frameworks.pytorch.state.flat_params import FlatModule, is_flattened
 from keepstep.frameworks.pytorch.state.hyperparameters import TorchHyperparameters
 from keepstep.frameworks.pytorch.state.lora import describe_lora_adapters
 from keepstep.frameworks.pytorch.state.modules import load_module, module_state, weight_names
 from keepstep.frameworks.pytorch.state.optimizer_tensors import OptimizerTensorFinder
 from keepstep.frameworks.pytorch.state.optimizers import load_optimizer
-from keepstep.frameworks.pytorch.state.placement import DevicePlacement, record_placement, restore_placement
-from keepstep.frameworks.pytorch.state.samples import choose_from_engine, choose_from_module, choose_from_optimizer
+from keepstep.frameworks.pytorch.state.placement import (
+    DevicePlacement,
+    record_placement,
+    restore_placement,
+)
+from keepstep.frameworks.pytorch.state.samples import (
+    choose_from_engine,
+    choose_from_module,
+    choose_from_optimizer,
+)
 from keepstep.frameworks.pytorch.state.sharded import (
     capture_zero_state,
     is_zero_optimizer,
@@ -54,11 +77,29 @@ from keepstep.frameworks.pytorch.state.sharded import (
     refuse_unsharded,
     tensor_to_node,
 )
-from keepstep.frameworks.pytorch.state.structure_changes import PartStructure, RequiresGradTracker, module_structure, optimizer_structure
+from keepstep.frameworks.pytorch.state.structure_changes import (
+    PartStructure,
+    RequiresGradTracker,
+    module_structure,
+    optimizer_structure,
+)
 from keepstep.frameworks.pytorch.state.unsharded import reshard_at_each_step, reshard_models
 from keepstep.frameworks.pytorch.state.update_hooks import announce_updates
-from keepstep.frameworks.pytorch.wrappers import find_ddp_modules, find_grad_scaler, is_engine, unwrap_compiled, unwrap_module
-from keepstep.patches.pytorch import BACKGROUND_COPIES, DEFAULT_STORE, FLIGHT_RECORDER, MODULES, TENSORS, TIMEOUTS
+from keepstep.frameworks.pytorch.wrappers import (
+    find_ddp_modules,
+    find_grad_scaler,
+    is_engine,
+    unwrap_compiled,
+    unwrap_module,
+)
+from keepstep.patches.pytorch import (
+    BACKGROUND_COPIES,
+    DEFAULT_STORE,
+    FLIGHT_RECORDER,
+    MODULES,
+    TENSORS,
+    TIMEOUTS,
+)
 from keepstep.protocol.rank_config import RankConfig, RankPosition
 from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
 from keepstep.state.arrays import isinstance_by_name
@@ -91,7 +132,10 @@ def check_torch() -> None:
 
 
 class TorchAdapter(FrameworkAdapter):
-    """The adapter for PyTorch. ``device`` is the rank's GPU, or else the CPU. ``strategy`` is None."""
+    """The adapter for PyTorch.
+
+    ``device`` is the rank's GPU, or else the CPU. ``strategy`` is None.
+    """
 
     def __init__(self, place: RankPosition, launched: bool) -> None:
         check_torch()
@@ -123,7 +167,10 @@ class TorchAdapter(FrameworkAdapter):
         if "KEEPSTEP_SHM" in os.environ:
             TIMEOUTS.attempt(lift_timeouts, self.device)
         if self.device.type != "cpu":  # also if the script's group has only gloo
-            FLIGHT_RECORDER.attempt(watch_collectives, dist.get_world_size() if dist.is_initialized() else place.world_size)
+            FLIGHT_RECORDER.attempt(
+                watch_collectives,
+                dist.get_world_size() if dist.is_initialized() else place.world_size,
+            )
         if not dist.is_initialized():
             self.store = create_group(self.device, launched)
             self._joined = True
@@ -143,8 +190,14 @@ class TorchAdapter(FrameworkAdapter):
                 reshard_at_each_step(part)
         reshard_models()  # or we would track the gathered parameters
         self._find_wrappers(parts)
-        self._is_local_sgd = not self._alone and any(isinstance_by_name(part, LOCAL_SGD) for part in parts.values())
-        self._on_subgroups = [name for name, ddp in find_ddp_modules(parts).items() if ddp.process_group.size() < self._world_size]
+        self._is_local_sgd = not self._alone and any(
+            isinstance_by_name(part, LOCAL_SGD) for part in parts.values()
+        )
+        self._on_subgroups = [
+            name
+            for name, ddp in find_ddp_modules(parts).items()
+            if ddp.process_group.size() < self._world_size
+        ]
         self._equal = None
         self._windows.begin(parts)
         self._trainable = RequiresGradTracker(parts, self._trainable)
@@ -168,7 +221,9 @@ class TorchAdapter(FrameworkAdapter):
             for name, part in parts.items():
                 if is_saved_by(self._engines, part):
                     self._in_engines.add(name)
-                elif isinstance(part, torch.nn.Module) and any(map(is_flattened, part.parameters())):
+                elif isinstance(part, torch.nn.Module) and any(
+                    map(is_flattened, part.parameters())
+                ):
                     self._flat[name] = FlatModule(unwrap_module(part))
         except StateError as error:
             raise StateError(f"restore: {name}: {error}") from error
@@ -182,14 +237,29 @@ class TorchAdapter(FrameworkAdapter):
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         """Return (state that is equal on all ranks, state of this rank). Tensors are not copied."""
         if self._equal is None:
-            ordinary = {name: part for name, part in parts.items() if isinstance(part, torch.nn.Module) and name not in self._flat}
+            ordinary = {
+                name: part
+                for name, part in parts.items()
+                if isinstance(part, torch.nn.Module) and name not in self._flat
+            }
             self._equal = {name: self._equal_names(part) for name, part in ordinary.items()}
             named = [(names, unwrap_module(parts[part])) for part, names in self._equal.items()]
             self._replicated = {
-                id(p) for names, module in named for name, p in module.named_parameters(remove_duplicate=False) if name in names
+                id(p)
+                for names, module in named
+                for name, p in module.named_parameters(remove_duplicate=False)
+                if name in names
             }
             self._weights = {name: weight_names(unwrap_module(parts[name])) for name in self._equal}
-            self._lead = [] if self._alone else [name for name, part in parts.items() if self._equal.get(name) and _copies_buffers(part)]
+            self._lead = (
+                []
+                if self._alone
+                else [
+                    name
+                    for name, part in parts.items()
+                    if self._equal.get(name) and _copies_buffers(part)
+                ]
+            )
             self._lora = describe_lora_adapters(parts)
         own: dict[str, Any] = {name: {} for name in sorted(self._in_engines)}
         shared = {}
@@ -199,38 +269,69 @@ class TorchAdapter(FrameworkAdapter):
             state, places[name] = self._state(name, part)
             if isinstance(part, torch.nn.Module):
                 equal = self._equal.get(name, frozenset())
-                shared[name] = module_nodes({key: value for key, value in state.items() if key in equal})
-                own[name] = module_nodes({key: value for key, value in state.items() if key not in equal})
+                shared[name] = module_nodes(
+                    {key: value for key, value in state.items() if key in equal}
+                )
+                own[name] = module_nodes(
+                    {key: value for key, value in state.items() if key not in equal}
+                )
             elif isinstance(part, torch.optim.Optimizer) and not is_zero_optimizer(part):
-                equal_params = self._alone or {id(p) for p in list_parameters(part)} <= self._replicated
+                equal_params = (
+                    self._alone or {id(p) for p in list_parameters(part)} <= self._replicated
+                )
                 (shared if equal_params else own)[name] = state
             else:
                 own[name] = state
-        orders = {name: order.known for name, order in self._orders.items() if order.known is not None}
+        orders = {
+            name: order.known for name, order in self._orders.items() if order.known is not None
+        }
         random = self._random_state()
         window = self._windows.state(parts)
         mine = RankLocalState(
-            own, random, window=window, buckets=orders, lead=self._lead, requires_grad=self._trainable.state(), lora=self._lora
+            own,
+            random,
+            window=window,
+            buckets=orders,
+            lead=self._lead,
+            requires_grad=self._trainable.state(),
+            lora=self._lora,
         )
         mine.on_device = {} if self.device.type == "cpu" else places
         mine.has_own_replica = self._is_local_sgd
         return shared, mine
 
     def _state(self, name: str, part: Any) -> tuple[Any, DevicePlacement]:
-        """Return the state of a part, and where its tensors are. Weights and their optimizer state need no note: they follow the model."""
+        """Return the state of a part, and where its tensors are.
+
+        Weights and their optimizer state need no note: they follow the model.
+        """
         if isinstance(part, torch.nn.Module):
-            state = self._flat[name].state() if name in self._flat else module_state(unwrap_module(part))
+            state = (
+                self._flat[name].state()
+                if name in self._flat
+                else module_state(unwrap_module(part))
+            )
             weights = state if name in self._flat else self._weights.get(name, frozenset())
             rest = {
                 key: tensor_to_node(value) if isinstance(value, DTensor) else pack_sequences(value)
                 for key, value in state.items()
                 if key not in weights
             }
-            others, places = record_placement(rest | (self._engines[name].state() if name in self._engines else {}), self.device)
+            others, places = record_placement(
+                rest | (self._engines[name].state() if name in self._engines else {}), self.device
+            )
         elif isinstance(part, torch.optim.Optimizer):
-            state = capture_zero_state(part) if is_zero_optimizer(part) else optimizer_nodes(part.state_dict())
-            state = state | ({SCALER: scaler.state_dict()} if (scaler := find_grad_scaler(part)) else {})
-            others, places = record_placement({key: value for key, value in state.items() if key != "state"}, self.device)
+            state = (
+                capture_zero_state(part)
+                if is_zero_optimizer(part)
+                else optimizer_nodes(part.state_dict())
+            )
+            state = state | (
+                {SCALER: scaler.state_dict()} if (scaler := find_grad_scaler(part)) else {}
+            )
+            others, places = record_placement(
+                {key: value for key, value in state.items() if key != "state"}, self.device
+            )
         else:
             return record_placement(capture_part(part), self.device)
         return state | others, places
@@ -240,25 +341,39 @@ class TorchAdapter(FrameworkAdapter):
         form = {}
         for name, part in self._without_engines_optimizers(parts).items():
             if isinstance(part, torch.nn.Module):
-                form[name] = module_structure(self._flat[name].contents() if name in self._flat else module_state(unwrap_module(part)))
+                form[name] = module_structure(
+                    self._flat[name].contents()
+                    if name in self._flat
+                    else module_state(unwrap_module(part))
+                )
             elif isinstance(part, torch.optim.Optimizer):
                 form[name] = optimizer_structure(part)
         return form
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState) -> dict[str, Any]:
-        """Restore the state and return the parts. A plain tree is replaced by the saved one. Raises StateError naming the part."""
+    def apply(
+        self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState
+    ) -> dict[str, Any]:
+        """Restore the state and return the parts.
+
+        A plain tree is replaced by the saved one. Raises StateError naming the part.
+        """
         restored = dict(parts)
         for name, part in self._without_engines_optimizers(parts).items():
             try:
                 places = own.on_device.get(name, {})
                 if isinstance(part, torch.nn.Module):
-                    self._load_module(name, part, shared.get(name, {}) | own.parts.get(name, {}), places)
+                    self._load_module(
+                        name, part, shared.get(name, {}) | own.parts.get(name, {}), places
+                    )
                 else:
                     state = shared[name] if name in shared else own.parts[name]
-                    restored[name] = restore_torch_part(part, state, places, self.device, own.replaced.get(name, ()))
+                    restored[name] = restore_torch_part(
+                        part, state, places, self.device, own.replaced.get(name, ())
+                    )
             except (StateError, RuntimeError, ValueError, KeyError) as error:
                 raise StateError(
-                    f"the saved state does not fit into {name}: {error}. If the script changes its parts during training, "
+                    f"the saved state does not fit into {name}: {error}. "
+                    "If the script changes its parts during training, "
                     "create them before run.restore as they were at step `run.steps`"
                 ) from error
         for name, order in own.buckets.items():
@@ -270,7 +385,9 @@ class TorchAdapter(FrameworkAdapter):
         self._set_random_state(own.random)
         return restored
 
-    def _load_module(self, name: str, part: Any, state: dict[str, Any], places: DevicePlacement) -> None:
+    def _load_module(
+        self, name: str, part: Any, state: dict[str, Any], places: DevicePlacement
+    ) -> None:
         if name in self._engines:
             self._engines[name].load(state.pop(ENGINE, None), places, self.device)
         if name in self._flat:
@@ -285,11 +402,18 @@ class TorchAdapter(FrameworkAdapter):
             return lambda _: ()
         if isinstance(part, torch.nn.Module):
             return choose_from_module(part)
-        is_ordinary = isinstance(part, torch.optim.Optimizer) and hasattr(part, "state") and hasattr(part, "param_groups")
+        is_ordinary = (
+            isinstance(part, torch.optim.Optimizer)
+            and hasattr(part, "state")
+            and hasattr(part, "param_groups")
+        )
         return choose_from_optimizer(part) if is_ordinary else None
 
     def hides_gradients(self, parts: dict[str, Any]) -> bool:
-        by_hand = any(engine.awaits_step() for engine in self._engines.values()) and not self._windows.stepped
+        by_hand = (
+            any(engine.awaits_step() for engine in self._engines.values())
+            and not self._windows.stepped
+        )
         return by_hand or self._windows.is_hidden(parts)
 
     def lost_changes(self) -> list[str]:
@@ -297,8 +421,17 @@ class TorchAdapter(FrameworkAdapter):
 
     def fixed_size(self) -> str | None:
         if self._on_subgroups:
-            return f"{self._on_subgroups[0]} uses DDP on a subgroup, so KeepStep cannot tell whose weights a rank needs after a resize"
-        return next((f"{name} has flat shards that fit only {self._world_size} ranks" for name in (*self._engines, *self._flat)), None)
+            return (
+                f"{self._on_subgroups[0]} uses DDP on a subgroup, "
+                "so KeepStep cannot tell whose weights a rank needs after a resize"
+            )
+        return next(
+            (
+                f"{name} has flat shards that fit only {self._world_size} ranks"
+                for name in (*self._engines, *self._flat)
+            ),
+            None,
+        )
 
     def step_finished(self) -> None:
         reshard_models()
@@ -309,7 +442,10 @@ class TorchAdapter(FrameworkAdapter):
     def steady(self, parts: dict[str, Any]) -> OptimizerTensors | None:
         weights = self._trainable.parameters()
         if self._flat:
-            weights = [*filterfalse(is_flattened, weights), *(shard for flat in self._flat.values() for shard in flat.shards())]
+            weights = [
+                *filterfalse(is_flattened, weights),
+                *(shard for flat in self._flat.values() for shard in flat.shards()),
+            ]
         of_engines = [tensor for engine in self._engines.values() for tensor in engine.steady()]
         owned: OptimizerTensors | None = BACKGROUND_COPIES.attempt(
             self._ownership.find, weights, self._without_engines_optimizers(parts), of_engines
@@ -333,14 +469,18 @@ class TorchAdapter(FrameworkAdapter):
         if "torch" in names:
             torch.default_generator.manual_seed(derive_seed(int(torch.randint(2**62, (1,))), rank))
         if self.device.type in names and self.device.type != "cpu":
-            torch.get_device_module(self.device).manual_seed(derive_seed(int(torch.randint(2**62, (1,), device=self.device)), rank))
+            torch.get_device_module(self.device).manual_seed(
+                derive_seed(int(torch.randint(2**62, (1,), device=self.device)), rank)
+            )
         reseed_generators(names, parts, rank)
 
     def ranks_may_drift(self, parts: dict[str, Any]) -> bool:
         """Return whether ranks may be several steps apart."""
         return not self._alone and ranks_may_drift(parts)
 
-    def trace(self, folder: Path, stop: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
+    def trace(
+        self, folder: Path, stop: Callable[[], None]
+    ) -> contextlib.AbstractContextManager[None]:
         return record_trace(folder, stop)
 
     def open_all_reduce(self) -> AllReduce:
@@ -361,13 +501,26 @@ class TorchAdapter(FrameworkAdapter):
         ddp = unwrap_compiled(module)
         if self._alone or (is_engine(ddp) and is_replicated(ddp)):
             return frozenset(name for name, _ in named)
-        if not isinstance(ddp, DistributedDataParallel) or ddp.process_group.size() < self._world_size:
+        if (
+            not isinstance(ddp, DistributedDataParallel)
+            or ddp.process_group.size() < self._world_size
+        ):
             return frozenset()
-        ignored = {id(p) for name, p in ddp.module.named_parameters(remove_duplicate=False) if name in ddp.parameters_to_ignore}
-        return frozenset(name for name, param in named if not isinstance(param, DTensor) and id(param) not in ignored)
+        ignored = {
+            id(p)
+            for name, p in ddp.module.named_parameters(remove_duplicate=False)
+            if name in ddp.parameters_to_ignore
+        }
+        return frozenset(
+            name
+            for name, param in named
+            if not isinstance(param, DTensor) and id(param) not in ignored
+        )
 
     def _random_state(self) -> dict[str, Any]:
-        return get_random_state() | {"torch": torch.get_rng_state()} | device_random_state(self.device)
+        return (
+            get_random_state() | {"torch": torch.get_rng_state()} | device_random_state(self.device)
+        )
 
     def _set_random_state(self, state: dict[str, Any]) -> None:
         set_random_state(state)
@@ -376,17 +529,32 @@ class TorchAdapter(FrameworkAdapter):
 
 
 def _copies_buffers(part: Any) -> bool:
-    """Whether all ranks copy rank 0's buffers before each forward pass, and everything else in the module is shared."""
+    """Whether all ranks copy rank 0's buffers before each forward pass, and everything else in the
+    module is shared.
+    """
     ddp = unwrap_compiled(part)
-    return isinstance(ddp, DistributedDataParallel) and ddp.broadcast_buffers and not ddp.parameters_to_ignore
+    return (
+        isinstance(ddp, DistributedDataParallel)
+        and ddp.broadcast_buffers
+        and not ddp.parameters_to_ignore
+    )
 
 
 def restore_torch_part(
-    part: Any, state: Any, places: DevicePlacement | None = None, device: torch.device = CPU, replaced: Collection[str] = ()
+    part: Any,
+    state: Any,
+    places: DevicePlacement | None = None,
+    device: torch.device = CPU,
+    replaced: Collection[str] = (),
 ) -> Any:
-    """Restore ``part`` like ``restore_part``, with its tensors at their ``places``. ``replaced``: see ``OriginalArrays``."""
+    """Restore ``part`` like ``restore_part``, with its tensors at their ``places``.
+
+    ``replaced``: see ``OriginalArrays``.
+    """
     if isinstance(part, torch.optim.Optimizer):
-        others = restore_placement({key: value for key, value in state.items() if key != "state"}, places or {}, device)
+        others = restore_placement(
+            {key: value for key, value in state.items() if key != "state"}, places or {}, device
+        )
         state = state | others
         scale = state.pop(SCALER, None)
         if scale and (scaler := find_grad_scaler(part)):
@@ -394,7 +562,9 @@ def restore_torch_part(
         load_optimizer(part, state, frozenset(replaced))
         return part
     if is_tree(part):
-        return unpack_sequences(restore_placement(state, places or {}, device, part, frozenset(replaced)))
+        return unpack_sequences(
+            restore_placement(state, places or {}, device, part, frozenset(replaced))
+        )
     try:
         uploaded = restore_placement(state, places or {}, device)
     except torch.OutOfMemoryError:

@@ -15,7 +15,10 @@ CPU = torch.device("cpu")
 
 
 def choose_device(local_rank: int) -> torch.device:
-    """Make the rank's accelerator the current one and return it. Return the CPU if there is none. Raises GpusMissing."""
+    """Make the rank's accelerator the current one and return it.
+
+    Return the CPU if there is none. Raises GpusMissing.
+    """
     kind = accelerator_type()
     count = count_visible_gpus()
     # An accelerator without a row ignores these variables.
@@ -30,8 +33,15 @@ def choose_device(local_rank: int) -> torch.device:
 
 
 def device_random_state(device: torch.device) -> dict[str, Any]:
-    """Return the state of the accelerator's generator under the device's type, such as "cuda". Empty for the CPU."""
-    return {} if device.type == "cpu" else {device.type: torch.get_device_module(device).get_rng_state(device)}
+    """Return the state of the accelerator's generator under the device's type, such as "cuda".
+
+    Empty for the CPU.
+    """
+    return (
+        {}
+        if device.type == "cpu"
+        else {device.type: torch.get_device_module(device).get_rng_state(device)}
+    )
 
 
 def set_device_random_state(device: torch.device, state: dict[str, Any]) -> None:

@@ -1,4 +1,6 @@
-"""Stops a rank of a GPU job before PyTorch falls back to the CPU, also in scripts that never import KeepStep."""
+"""Stops a rank of a GPU job before PyTorch falls back to the CPU, also in scripts that never import
+KeepStep.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,11 @@ from keepstep.patches.pytorch import MISSING_GPUS
 
 def count_visible_gpus() -> int:
     """Return the number of accelerators. Raises GpusMissing if the rank was given more."""
-    seen = torch.accelerator.device_count() if accelerator_type() and torch.accelerator.is_available() else 0
+    seen = (
+        torch.accelerator.device_count()
+        if accelerator_type() and torch.accelerator.is_available()
+        else 0
+    )
     require_gpus("PyTorch", seen, _explain_missing_gpus)
     return seen
 
@@ -29,9 +35,13 @@ def _explain_missing_gpus() -> str:
 
 
 def check_at_first_use() -> None:
-    """Check the GPUs when the script first asks for them. Any earlier would start CUDA before the script can set its variables.
+    """Check the GPUs when the script first asks for them.
 
-    ``torch.cuda.is_available`` calls the wrapped functions. It must stay as it is, because torch.compile knows it by its identity."""
+    Any earlier would start CUDA before the script can set its variables.
+
+    ``torch.cuda.is_available`` calls the wrapped functions. It must stay as it is, because
+    torch.compile knows it by its identity.
+    """
     MISSING_GPUS.check(torch=torch)
     has_cuda = hasattr(torch._C, "_cuda_getDeviceCount")
     owner, name = (torch._C, "_cuda_getDeviceCount") if has_cuda else (torch.cuda, "_is_compiled")

@@ -28,9 +28,15 @@ def unwrap_compiled(module: Any) -> Any:
 
 
 def unwrap_module(module: torch.nn.Module) -> torch.nn.Module:
-    """Return the module inside DDP, an engine and torch.compile, so that parameter names do not depend on them."""
+    """Return the module inside DDP, an engine and torch.compile, so that parameter names do not
+    depend on them.
+    """
     inner = unwrap_compiled(module)
-    found: torch.nn.Module = unwrap_compiled(inner.module) if isinstance(inner, DistributedDataParallel) or is_engine(inner) else inner
+    found: torch.nn.Module = (
+        unwrap_compiled(inner.module)
+        if isinstance(inner, DistributedDataParallel) or is_engine(inner)
+        else inner
+    )
     return found
 
 

@@ -1,6 +1,7 @@
-"""Runs KeepStep's hooks right after a process of a job has imported a library. A new interpreter finds this file on its path.
+"""Runs KeepStep's hooks right after a process of a job has imported a library.
 
-It imports no library itself, because the script may set variables first. A job may start any interpreter, so this file runs on Python 3.6.
+A new interpreter finds this file on its path. It imports no library itself, because the script may
+set variables first. A job may start any interpreter, so this file runs on Python 3.6.
 """
 
 import atexit
@@ -19,12 +20,19 @@ FOLDER_VARIABLE = "KEEPSTEP_SITE"
 PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
 # For a .pth file, with which an interpreter finds this file even if a script has replaced
 # PYTHONPATH.
-PATH_LINE = f'import os, sys; "{FOLDER_VARIABLE}" in os.environ and sys.path.insert(0, os.environ["{FOLDER_VARIABLE}"])\n'
+PATH_LINE = (
+    f'import os, sys; "{FOLDER_VARIABLE}" in os.environ '
+    f'and sys.path.insert(0, os.environ["{FOLDER_VARIABLE}"])\n'
+)
 
 
 class LibraryHook:
-    """``target``: a module to import. After a colon may follow its function that takes the library's module.
-    ``purpose``: a phrase that can follow "KeepStep cannot". ``trains``: for a hook that adds a callback, "Class.method" in the module."""
+    """``target``: a module to import.
+
+    After a colon may follow its function that takes the library's module.
+    ``purpose``: a phrase that can follow "KeepStep cannot". ``trains``: for a hook that adds a
+    callback, "Class.method" in the module.
+    """
 
     def __init__(self, target: str, purpose: str = "add its callback", trains: str = "") -> None:
         self.target = target
@@ -36,29 +44,65 @@ _SAME_RUN = "continue the tracker's run after a restart"
 _OWN_PROCESS = "make the launch tool start only this rank's process"
 HOOKS = {
     "jax": LibraryHook("keepstep.frameworks.jax.distributed", "tell JAX where the other ranks are"),
-    "torch": LibraryHook("keepstep.frameworks.pytorch.distributed.process_groups", "count steps or keep other users out of process groups"),
-    "transformers.trainer": LibraryHook("keepstep.integrations.transformers.entry:hook_trainer", trains="Trainer.train"),
-    "lightning.pytorch.trainer.trainer": LibraryHook("keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"),
-    "pytorch_lightning.trainer.trainer": LibraryHook("keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"),
-    "torch.distributed.rendezvous": LibraryHook(
-        "keepstep.integrations.launch_tools:hook_rendezvous", "keep the script's own process groups apart from the job's"
+    "torch": LibraryHook(
+        "keepstep.frameworks.pytorch.distributed.process_groups",
+        "count steps or keep other users out of process groups",
     ),
-    "torch.distributed.launcher.api": LibraryHook("keepstep.integrations.launch_tools:hook_torchrun", _OWN_PROCESS),
-    "accelerate.commands.launch": LibraryHook("keepstep.integrations.launch_tools:hook_accelerate", _OWN_PROCESS),
-    "deepspeed.launcher.runner": LibraryHook("keepstep.integrations.launch_tools:hook_deepspeed", _OWN_PROCESS),
+    "transformers.trainer": LibraryHook(
+        "keepstep.integrations.transformers.entry:hook_trainer", trains="Trainer.train"
+    ),
+    "lightning.pytorch.trainer.trainer": LibraryHook(
+        "keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"
+    ),
+    "pytorch_lightning.trainer.trainer": LibraryHook(
+        "keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"
+    ),
+    "torch.distributed.rendezvous": LibraryHook(
+        "keepstep.integrations.launch_tools:hook_rendezvous",
+        "keep the script's own process groups apart from the job's",
+    ),
+    "torch.distributed.launcher.api": LibraryHook(
+        "keepstep.integrations.launch_tools:hook_torchrun", _OWN_PROCESS
+    ),
+    "accelerate.commands.launch": LibraryHook(
+        "keepstep.integrations.launch_tools:hook_accelerate", _OWN_PROCESS
+    ),
+    "deepspeed.launcher.runner": LibraryHook(
+        "keepstep.integrations.launch_tools:hook_deepspeed", _OWN_PROCESS
+    ),
     "keras": LibraryHook("keepstep.integrations.keras.entry:hook_keras", trains="Model.fit"),
     "tf_keras": LibraryHook("keepstep.integrations.keras.entry:hook_keras", trains="Model.fit"),
     "wandb": LibraryHook("keepstep.integrations.trackers.wandb:hook_wandb", _SAME_RUN),
-    "mlflow.tracking.client": LibraryHook("keepstep.integrations.trackers.mlflow:hook_mlflow", _SAME_RUN),
-    "torch.utils.tensorboard.writer": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN),
-    "tensorboardX.writer": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN),
-    "transformers.integrations.integration_utils": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_transformers", _SAME_RUN),
-    "lightning.pytorch.loggers.csv_logs": LibraryHook("keepstep.integrations.trackers.lightning_csv:hook_csv_logger", _SAME_RUN),
-    "pytorch_lightning.loggers.csv_logs": LibraryHook("keepstep.integrations.trackers.lightning_csv:hook_csv_logger", _SAME_RUN),
-    "lightning.pytorch.loggers.tensorboard": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
-    "pytorch_lightning.loggers.tensorboard": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
-    "lightning.fabric.loggers.tensorboard": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
-    "lightning_fabric.loggers.tensorboard": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "mlflow.tracking.client": LibraryHook(
+        "keepstep.integrations.trackers.mlflow:hook_mlflow", _SAME_RUN
+    ),
+    "torch.utils.tensorboard.writer": LibraryHook(
+        "keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN
+    ),
+    "tensorboardX.writer": LibraryHook(
+        "keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN
+    ),
+    "transformers.integrations.integration_utils": LibraryHook(
+        "keepstep.integrations.trackers.tensorboard:hook_transformers", _SAME_RUN
+    ),
+    "lightning.pytorch.loggers.csv_logs": LibraryHook(
+        "keepstep.integrations.trackers.lightning_csv:hook_csv_logger", _SAME_RUN
+    ),
+    "pytorch_lightning.loggers.csv_logs": LibraryHook(
+        "keepstep.integrations.trackers.lightning_csv:hook_csv_logger", _SAME_RUN
+    ),
+    "lightning.pytorch.loggers.tensorboard": LibraryHook(
+        "keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN
+    ),
+    "pytorch_lightning.loggers.tensorboard": LibraryHook(
+        "keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN
+    ),
+    "lightning.fabric.loggers.tensorboard": LibraryHook(
+        "keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN
+    ),
+    "lightning_fabric.loggers.tensorboard": LibraryHook(
+        "keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN
+    ),
 }
 _OLDEST_PYTHON = (3, 10)
 _STEP_DOWN = """import sys
@@ -95,13 +139,19 @@ def _run_hook(hook: LibraryHook, library: "Any") -> None:
         if function:
             getattr(ours, function)(library)
     except Exception as error:
-        reason = f"KeepStep cannot {hook.purpose}, because its hook for {library.__name__} failed in {sys.executable}: {error!r}"
+        reason = (
+            f"KeepStep cannot {hook.purpose}, because its hook for {library.__name__} failed in "
+            f"{sys.executable}: {error!r}"
+        )
         if not _step_down_at_training(library, hook.trains, reason, remedy):
             print(f"keepstep: {reason}. {remedy}", file=sys.stderr, flush=True)
 
 
 def _check_interpreter() -> None:
-    """Raise ImportError if KeepStep cannot run here. Callbacks load when training begins, which is too late to find that out."""
+    """Raise ImportError if KeepStep cannot run here.
+
+    Callbacks load when training begins, which is too late to find that out.
+    """
     if sys.version_info < _OLDEST_PYTHON:
         raise ImportError(f"Python {sys.version.split()[0]} is too old")
     for name in ("numpy", "xxhash"):
@@ -110,7 +160,11 @@ def _check_interpreter() -> None:
 
 
 def _step_down_at_training(library: "Any", trains: str, reason: str, remedy: str) -> bool:
-    """Lower the job's protection once the method ``trains`` runs, because many programs only import it. Return whether it exists."""
+    """Lower the job's protection once the method ``trains`` runs, because many programs only import
+    it.
+
+    Return whether it exists.
+    """
     class_name, _, method = trains.partition(".")
     trainer = vars(library).get(class_name)
     original = getattr(trainer, method, None)
@@ -136,7 +190,9 @@ class _HookingLoader(SourceFileLoader):
 class _LibraryFinder:
     is_searching = False
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
+    def find_spec(
+        self, name: str, path: object = None, target: object = None
+    ) -> "ModuleSpec | None":
         if name not in HOOKS or self.is_searching or name in sys.modules:
             return None
         from importlib.util import find_spec
@@ -152,16 +208,31 @@ class _LibraryFinder:
 
 
 class _KeepStepFinder:
-    """Gives KeepStep to an interpreter that lacks it, such as one that the job's shell script has activated."""
+    """Gives KeepStep to an interpreter that lacks it, such as one that the job's shell script has
+    activated.
+    """
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
-        return PathFinder.find_spec(name, [FOLDER.rsplit(os.sep, 3)[0]]) if name == "keepstep" else None
+    def find_spec(
+        self, name: str, path: object = None, target: object = None
+    ) -> "ModuleSpec | None":
+        return (
+            PathFinder.find_spec(name, [FOLDER.rsplit(os.sep, 3)[0]])
+            if name == "keepstep"
+            else None
+        )
 
 
 def _report_crash() -> None:
-    """Tell the agent if KeepStep's own code has ended this interpreter. The launcher sees only the exit code of a shell script."""
+    """Tell the agent if KeepStep's own code has ended this interpreter.
+
+    The launcher sees only the exit code of a shell script.
+    """
     error = getattr(sys, "last_value", None)
-    if error is not None and "keepstep.protocol" in sys.modules and import_module("keepstep.rank.reporting.crashes").is_crash(error):
+    if (
+        error is not None
+        and "keepstep.protocol" in sys.modules
+        and import_module("keepstep.rank.reporting.crashes").is_crash(error)
+    ):
         import_module("keepstep.rank.reporting.errors").report_crash(error)
 
 

@@ -1,8 +1,11 @@
-"""The adapter for TensorFlow with Keras 3 or tf_keras: it creates the devices and the strategy, and saves variables by their path.
+"""The adapter for TensorFlow with Keras 3 or tf_keras: it creates the devices and the strategy, and
+saves variables by their path.
 
-A part is a Keras model (including its optimizer), an optimizer, a metric, a tf.Module, a variable, a tf.random.Generator, or anything that
-plain code can use. Ranks share the variables that the strategy keeps equal. All others, such as batch norm statistics, are saved for each
-replica. We read and assign only local replicas, because going through the strategy is slow and may start a collective.
+A part is a Keras model (including its optimizer), an optimizer, a metric, a tf.Module, a variable,
+a tf.random.Generator, or anything that plain code can use. Ranks share the variables that the
+strategy keeps equal. All others, such as batch norm statistics, are saved for each replica. We read
+and assign only local replicas, because going through the strategy is slow and may start a
+collective.
 """
 
 from __future__ import annotations
@@ -27,11 +30,22 @@ from keepstep.frameworks.plain import refuse_unsupported_part
 from keepstep.frameworks.profilers import stop_before_profilers
 from keepstep.frameworks.tensorflow import legacy_keras, measurements
 from keepstep.frameworks.tensorflow.hyperparameters import KerasHyperparameters
-from keepstep.frameworks.tensorflow.keras_variables import pair_with_replicas, replicas_of, unwrap_variable
+from keepstep.frameworks.tensorflow.keras_variables import (
+    pair_with_replicas,
+    replicas_of,
+    unwrap_variable,
+)
 from keepstep.frameworks.tensorflow.multi_worker import join_workers
 from keepstep.patches.tensorflow import MODULES, PROFILER, UNEVEN_BATCHES
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.state.parts import capture_part, get_random_state, reseed_generators, reseed_global_generators, restore_part, set_random_state
+from keepstep.state.parts import (
+    capture_part,
+    get_random_state,
+    reseed_generators,
+    reseed_global_generators,
+    restore_part,
+    set_random_state,
+)
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import load_tree
 from keepstep.state.tree import StateError
@@ -40,13 +54,25 @@ from keepstep.verification.sketch import LeafSelector, ReadingKind
 
 MULTI_WORKER = "multi_worker_mirrored"
 OPTIMIZER = "optimizer#"  # starts the paths of an optimizer's variables
-OTHER_DEVICES = "Resuming the state of {before} devices with {now}. They take the saved batch norm statistics and seeds in turn"
+OTHER_DEVICES = (
+    "Resuming the state of {before} devices with {now}. "
+    "They take the saved batch norm statistics and seeds in turn"
+)
 # By tf.Module.variables.
-_UNLISTED = (keras.Layer, keras.Metric, keras.Variable, keras.random.SeedGenerator, tf.random.Generator)
+_UNLISTED = (
+    keras.Layer,
+    keras.Metric,
+    keras.Variable,
+    keras.random.SeedGenerator,
+    tf.random.Generator,
+)
 
 
 class TensorFlowAdapter(FrameworkAdapter):
-    """The adapter for TensorFlow. ``strategy`` is a MirroredStrategy or a MultiWorkerMirroredStrategy."""
+    """The adapter for TensorFlow.
+
+    ``strategy`` is a MirroredStrategy or a MultiWorkerMirroredStrategy.
+    """
 
     can_reapply = True
     may_profile = True
@@ -85,7 +111,11 @@ class TensorFlowAdapter(FrameworkAdapter):
             refuse_unsupported_part(name, part)
             if not self.is_unasked:
                 _refuse_unbuilt(name, part, parts.values())
-        self._optimizers = [optimizer for optimizer in map(_optimizer_of, parts.values()) if hasattr(optimizer, "iterations")]
+        self._optimizers = [
+            optimizer
+            for optimizer in map(_optimizer_of, parts.values())
+            if hasattr(optimizer, "iterations")
+        ]
 
     def settings(self, parts: dict[str, Any]) -> KerasHyperparameters:
         return KerasHyperparameters(parts, _optimizer_of)
@@ -104,11 +134,21 @@ class TensorFlowAdapter(FrameworkAdapter):
         return shared, RankLocalState(own, get_random_state(), lead=lead)
 
     def saved_variables(self, parts: dict[str, Any]) -> list[Any]:
-        variables = [variable for part in parts.values() if _has_variables(part) for variable in _variables(part).values()]
+        variables = [
+            variable
+            for part in parts.values()
+            if _has_variables(part)
+            for variable in _variables(part).values()
+        ]
         return [*variables, *map(unwrap_variable, variables)]
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState) -> dict[str, Any]:
-        """Restore the parts, and build optimizers that have no variables yet. Raises StateError naming the part and the variable."""
+    def apply(
+        self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState
+    ) -> dict[str, Any]:
+        """Restore the parts, and build optimizers that have no variables yet.
+
+        Raises StateError naming the part and the variable.
+        """
         # The script may still unfreeze layers or compile again before the fit that saved this
         # state. That fit calls ``reapply``.
         first = self._restored is None or self._restored[1] is not own
@@ -139,7 +179,10 @@ class TensorFlowAdapter(FrameworkAdapter):
         return restored
 
     def reapply(self, parts: dict[str, Any]) -> None:
-        """Restore the parts again, except for plain trees. After the first step this does nothing."""
+        """Restore the parts again, except for plain trees.
+
+        After the first step this does nothing.
+        """
         if self._restored is not None:
             self.apply(parts, *self._restored)
 
@@ -154,8 +197,12 @@ class TensorFlowAdapter(FrameworkAdapter):
         self._iterations = self._counted()
 
     def changed_since_step(self) -> bool:
-        """Whether an optimizer has stepped since the last finished step, or that step is not fully restored."""
-        return self._mismatch is not None or (bool(self._iterations) and self._iterations != self._counted())
+        """Whether an optimizer has stepped since the last finished step, or that step is not fully
+        restored.
+        """
+        return self._mismatch is not None or (
+            bool(self._iterations) and self._iterations != self._counted()
+        )
 
     def _counted(self) -> list[int]:
         return [_iterations(optimizer) for optimizer in self._optimizers]
@@ -165,31 +212,51 @@ class TensorFlowAdapter(FrameworkAdapter):
         reseed_generators(names, parts, rank)
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
-        """Return what each part must contain before its saved state fits. An optimizer depends on the number of trainable variables."""
+        """Return what each part must contain before its saved state fits.
+
+        An optimizer depends on the number of trainable variables.
+        """
         found: dict[str, dict[str, Any]] = {}
         for name, part in parts.items():
             if _has_variables(part) and not legacy_keras.hides_variables(part):
                 found[name] = {_path(v): tuple(v.shape) for v in _model_variables(part)}
                 optimizer = _optimizer_of(part)
                 if optimizer is not None and optimizer is not part:
-                    found[name]["optimizer"] = (type(optimizer).__name__, len(part.trainable_variables))
+                    found[name]["optimizer"] = (
+                        type(optimizer).__name__,
+                        len(part.trainable_variables),
+                    )
         return found
 
     def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
         if not _has_variables(part):
             return None
         variables = _variables(part)
-        trained = {path: variable for path, variable in variables.items() if variable.trainable and not path.startswith(OPTIMIZER)}
+        trained = {
+            path: variable
+            for path, variable in variables.items()
+            if variable.trainable and not path.startswith(OPTIMIZER)
+        }
         others = {path: variable for path, variable in variables.items() if path not in trained}
-        chosen = choose_arrays(trained, ReadingKind.WEIGHT) | choose_arrays(others, ReadingKind.ARRAY, 2)
-        leaves = [(f"/{path}", kind, unwrap_variable(replicas_of(variables[path])[0])) for path, kind in chosen.items()]
+        chosen = choose_arrays(trained, ReadingKind.WEIGHT) | choose_arrays(
+            others, ReadingKind.ARRAY, 2
+        )
+        leaves = [
+            (f"/{path}", kind, unwrap_variable(replicas_of(variables[path])[0]))
+            for path, kind in chosen.items()
+        ]
         owners = id(part), id(_optimizer_of(part))
         return lambda now: leaves if (id(now), id(_optimizer_of(now))) == owners else ()
 
     @contextmanager
     def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
         module = tf.profiler.experimental
-        with module.Profile(str(folder)), stop_before_profilers(PROFILER, stop, [(module, "start"), (module.Profile, "__enter__")]):
+        with (
+            module.Profile(str(folder)),
+            stop_before_profilers(
+                PROFILER, stop, [(module, "start"), (module.Profile, "__enter__")]
+            ),
+        ):
             yield
 
     trace_operations = trace  # by default, TensorFlow does not trace Python's calls
@@ -210,13 +277,24 @@ class TensorFlowAdapter(FrameworkAdapter):
         return measurements.read_trace_events(file)
 
     def _assign(self, name: str, part: Any, state: dict[str, Any]) -> None:
-        """Restore the variables. Raises StateError if they differ from the saved ones, but restores the model's weights first."""
+        """Restore the variables.
+
+        Raises StateError if they differ from the saved ones, but restores the model's weights
+        first.
+        """
         optimizer = getattr(part, "optimizer", None)
         if self.awaits_variables:
-            self._mismatch = StateError(f"restore: this fit ends before its first batch, so {name} cannot be restored. Raise its epochs")
+            self._mismatch = StateError(
+                f"restore: this fit ends before its first batch, so {name} cannot be restored. "
+                "Raise its epochs"
+            )
             return
         # A GAN may never use it.
-        if optimizer is not None and not _is_built(optimizer) and len(state) > len(_variables(part)):
+        if (
+            optimizer is not None
+            and not _is_built(optimizer)
+            and len(state) > len(_variables(part))
+        ):
             # The script may have built it outside our scope.
             strategy = getattr(part, "distribute_strategy", self.strategy)
             with strategy.scope() if strategy is not None else tf.name_scope(""):
@@ -232,26 +310,35 @@ class TensorFlowAdapter(FrameworkAdapter):
                 continue
             values = state[path] if isinstance(state[path], list) else [state[path]]
             if tuple(variable.shape) != values[0].shape:
-                raise StateError(f"restore: {name}: {path} has shape {tuple(variable.shape)}, but was saved with {values[0].shape}")
+                raise StateError(
+                    f"restore: {name}: {path} has shape {tuple(variable.shape)}, "
+                    f"but was saved with {values[0].shape}"
+                )
             replicas = replicas_of(variable)
             if isinstance(state[path], list) and len(values) != len(replicas):
                 _print_once(OTHER_DEVICES.format(before=len(values), now=len(replicas)))
             for replica, value in pair_with_replicas(variable, replicas, values):
                 _write(replica, value)
-        if odd and self.is_unasked and all(path in state or path.startswith(OPTIMIZER) for path in variables):
+        if (
+            odd
+            and self.is_unasked
+            and all(path in state or path.startswith(OPTIMIZER) for path in variables)
+        ):
             self.unrestored.append(f"{name} differs in {odd[0]}")
         elif odd:
             raise StateError(
-                f"restore: {name} has {len(variables)} variables, but the saved state has {len(state)}. The first difference is {odd[0]}. "
+                f"restore: {name} has {len(variables)} variables, "
+                f"but the saved state has {len(state)}. The first difference is {odd[0]}. "
                 "Build the model the same way, with an Input or model.build, before run.restore"
             )
 
 
 def _fit_uneven(fit: Any, model: Any, /, *args: Any, **options: Any) -> Any:
-    """Let a fit on several replicas start with a batch that they cannot split evenly, such as the last one of an epoch.
+    """Let a fit on several replicas start with a batch that they cannot split evenly, such as the
+    last one of an epoch.
 
-    Keras builds its metrics from the shape of the first batch. For that it averages the replicas' parts, which fails if their sizes differ.
-    One part alone is enough.
+    Keras builds its metrics from the shape of the first batch. For that it averages the replicas'
+    parts, which fails if their sizes differ. One part alone is enough.
     """
     strategy: Any = getattr(model, "distribute_strategy", None)  # other backends have none
     if strategy is None or strategy.num_replicas_in_sync == 1:
@@ -278,15 +365,23 @@ def _devices(count: int | None) -> list[str]:
     gpus = tf.config.list_physical_devices("GPU")
     if gpus:
         if count is not None and count > len(gpus):
-            raise StateError(f"devices_per_node is {count}, but this node offers {len(gpus)} GPUs. Lower it or raise gpus_per_node")
+            raise StateError(
+                f"devices_per_node is {count}, but this node offers {len(gpus)} GPUs. "
+                "Lower it or raise gpus_per_node"
+            )
         return [f"/gpu:{i}" for i in range(count or len(gpus))]
     count = count or 1
     if count > 1:
         cpu = tf.config.list_physical_devices("CPU")[0]
         try:
-            tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * count)
+            tf.config.set_logical_device_configuration(
+                cpu, [tf.config.LogicalDeviceConfiguration()] * count
+            )
         except RuntimeError as error:
-            raise StateError("keepstep.start creates the devices, so call it before the first TensorFlow operation") from error
+            raise StateError(
+                "keepstep.start creates the devices, so call it before the first TensorFlow "
+                "operation"
+            ) from error
     return [f"/cpu:{i}" for i in range(count)]
 
 
@@ -320,12 +415,20 @@ def _is_built(optimizer: Any) -> bool:
 
 
 def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
-    """Raise StateError for a part whose variables do not exist yet. Otherwise, only the first restart would show the problem."""
+    """Raise StateError for a part whose variables do not exist yet.
+
+    Otherwise, only the first restart would show the problem.
+    """
     if is_optimizer(part):
-        if hasattr(part, "build") and not _is_built(part) and all(getattr(other, "optimizer", None) is not part for other in parts):
+        if (
+            hasattr(part, "build")
+            and not _is_built(part)
+            and all(getattr(other, "optimizer", None) is not part for other in parts)
+        ):
             raise StateError(
                 f"restore: {name} has no variables yet, so a restart could not restore them. "
-                f"Call {name}.build(model.trainable_variables) in the strategy's scope first, for the model that it trains"
+                f"Call {name}.build(model.trainable_variables) in the strategy's scope first, "
+                "for the model that it trains"
             )
     elif (
         any(isinstance(one, keras.Layer | keras.Variable) for one in _find_unlisted_objects(part))
@@ -333,14 +436,21 @@ def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
     ):
         # We cannot know the order of its variables.
         _refuse_unbuilt(f"{name}.optimizer", optimizer, ())
-    elif hasattr(part, "layers") and _has_variables(part) and not any(getattr(layer, "built", True) for layer in (part, *part.layers)):
+    elif (
+        hasattr(part, "layers")
+        and _has_variables(part)
+        and not any(getattr(layer, "built", True) for layer in (part, *part.layers))
+    ):
         raise StateError(
-            f"restore: {name} has no variables yet, so a restart could not restore them. Build it first, with an Input or {name}.build"
+            f"restore: {name} has no variables yet, so a restart could not restore them. "
+            f"Build it first, with an Input or {name}.build"
         )
 
 
 def _state(part: Any) -> tuple[dict[str, Any], dict[str, list[Any]]]:
-    """Return by path (the variables that are equal on all replicas, the local replicas of the others)."""
+    """Return by path (the variables that are equal on all replicas, the local replicas of the
+    others).
+    """
     equal = {}
     own = {}
     for path, variable in _variables(part).items():
@@ -353,14 +463,22 @@ def _state(part: Any) -> tuple[dict[str, Any], dict[str, list[Any]]]:
 
 
 def _match_by_order(part: Any, state: dict[str, Any]) -> dict[str, Any]:
-    """Return the state under the part's paths, if only the names of layers differ. They do if a restart loads the model from a file."""
+    """Return the state under the part's paths, if only the names of layers differ.
+
+    They do if a restart loads the model from a file.
+    """
     paths = [path for group in _state(part) for path in group]
-    new_names, old_names = ([path.rpartition("/")[2].partition("#")[0] for path in group] for group in (paths, state))
+    new_names, old_names = (
+        [path.rpartition("/")[2].partition("#")[0] for path in group] for group in (paths, state)
+    )
     return dict(zip(paths, state.values(), strict=True)) if new_names == old_names else state
 
 
 def _read(replica: Any) -> Any:
-    """Return the value. The bare operation is several times faster than ``numpy``, and does not copy it."""
+    """Return the value.
+
+    The bare operation is several times faster than ``numpy``, and does not copy it.
+    """
     if type(replica) is resources.ResourceVariable:
         return np.asarray(resources.read_variable_op(replica.handle, replica.dtype))
     return np.asarray(replica.numpy())
@@ -374,15 +492,27 @@ def _write(replica: Any, value: Any) -> None:
 
 
 def _path(variable: Any) -> str:
-    """Return a variable's full name. Never ask a distributed variable for an attribute that it lacks: that may start a collective."""
+    """Return a variable's full name.
+
+    Never ask a distributed variable for an attribute that it lacks: that may start a collective.
+    """
     return str(variable.path if hasattr(type(variable), "path") else variable.name)
 
 
 def _stays_equal(path: str, variable: Any) -> bool:
-    """Whether every update of a variable is the same on all replicas: it comes from summed gradients, or it is aggregated."""
-    if not isinstance(variable, tf.distribute.DistributedValues) or variable.synchronization == tf.VariableSynchronization.ON_READ:
+    """Whether every update of a variable is the same on all replicas: it comes from summed
+    gradients, or it is aggregated.
+    """
+    if (
+        not isinstance(variable, tf.distribute.DistributedValues)
+        or variable.synchronization == tf.VariableSynchronization.ON_READ
+    ):
         return False
-    return bool(variable.trainable or path.startswith(OPTIMIZER) or variable.aggregation.name in ("SUM", "MEAN"))
+    return bool(
+        variable.trainable
+        or path.startswith(OPTIMIZER)
+        or variable.aggregation.name in ("SUM", "MEAN")
+    )
 
 
 def _model_variables(part: Any) -> list[Any]:
@@ -422,7 +552,10 @@ def _variables(part: Any) -> dict[str, Any]:
     optimizer = _optimizer_of(part)
     if optimizer is not None:
         listed = optimizer.variables
-        slots = [*(listed() if callable(listed) else listed), *legacy_keras.optimizer_settings(optimizer)]
+        slots = [
+            *(listed() if callable(listed) else listed),
+            *legacy_keras.optimizer_settings(optimizer),
+        ]
         found |= {f"{OPTIMIZER}{number}": variable for number, variable in enumerate(slots)}
     return found
 

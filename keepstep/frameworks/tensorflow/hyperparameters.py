@@ -1,8 +1,8 @@
 """Applies a changed learning rate to a restored Keras optimizer.
 
 See ``keepstep.state.hyperparameters``.
-Only settings in variables are restored: a constant rate, and all numbers of the legacy optimizers. For the others, including schedules,
-the script's values count anyway, and we only report them.
+Only settings in variables are restored: a constant rate, and all numbers of the legacy optimizers.
+For the others, including schedules, the script's values count anyway, and we only report them.
 """
 
 from __future__ import annotations
@@ -44,12 +44,17 @@ class KerasHyperparameters(PartHyperparameters):
             if inner is not None and all(inner is not known for known in self._optimizers.values()):
                 # A script may compile again between fits.
                 number = self._records.get(name, {}).get("number", 0) + 1
-                self._optimizers[name], self._records[name] = inner, {"number": number, "config": _config(inner)}
+                self._optimizers[name], self._records[name] = (
+                    inner,
+                    {"number": number, "config": _config(inner)},
+                )
 
     def optimizers(self) -> dict[str, Any]:
         return self._records
 
-    def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[HyperparameterChange]]:
+    def merge_optimizers(
+        self, parts: dict[str, Any], old: dict[str, Any]
+    ) -> tuple[dict[str, Any], list[HyperparameterChange]]:
         changes = []
         for name, record in self._records.items():
             if name not in old or old[name]["number"] != record["number"]:
@@ -57,11 +62,20 @@ class KerasHyperparameters(PartHyperparameters):
             variables = _variables(self._optimizers[name])
             for change in find_changes(name, old[name]["config"], record["config"]):
                 key = change.name.removeprefix(f"{name}.")
-                if key in variables and isinstance(change.old, float) and isinstance(change.new, float):
+                if (
+                    key in variables
+                    and isinstance(change.old, float)
+                    and isinstance(change.new, float)
+                ):
                     value = rescale_rate(change.old, change.new, _read(variables[key]))
                     for replica in replicas_of(variables[key]):
                         replica.assign(value)
-                    change = replace(change, note="" if value == change.new else f"its schedule is now at {format_value(value)}")
+                    change = replace(
+                        change,
+                        note=""
+                        if value == change.new
+                        else f"its schedule is now at {format_value(value)}",
+                    )
                 changes.append(change)
         return parts, changes
 
@@ -81,4 +95,8 @@ def _config(optimizer: Any) -> Any:
     except (NotImplementedError, TypeError, ValueError):  # a schedule of the user's
         config = {key: _read(variable) for key, variable in _variables(optimizer).items()}
     # A legacy optimizer moves its numbers into variables when it is built.
-    return {key: float(np.float32(value)) if type(value) is float else value for key, value in config.items() if key != "name"}
+    return {
+        key: float(np.float32(value)) if type(value) is float else value
+        for key, value in config.items()
+        if key != "name"
+    }

@@ -1,4 +1,7 @@
-"""What differs in tf_keras (Keras 2), which can ``fit`` on several workers. The package is optional."""
+"""What differs in tf_keras (Keras 2), which can ``fit`` on several workers.
+
+The package is optional.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ class DualKerasCallback(*(package.callbacks.Callback for package in PACKAGES)): 
 
 
 def keep_seeds_in_variables() -> None:
-    """Make new layers such as Dropout draw from a tf.random.Generator. By default, their state is hidden inside TensorFlow's kernels."""
+    """Make new layers such as Dropout draw from a tf.random.Generator.
+
+    By default, their state is hidden inside TensorFlow's kernels.
+    """
     if tf_keras is not None:
         tf_keras.backend.experimental.enable_tf_random_generator()
 
@@ -49,7 +55,9 @@ def list_seed_variables(part: Any) -> list[Any]:
     if not isinstance(part, tf.Module):
         return []
     layers = part._flatten_layers() if is_layer(part) else part.submodules
-    generators = (getattr(vars(layer).get("_random_generator"), "_generator", None) for layer in layers)
+    generators = (
+        getattr(vars(layer).get("_random_generator"), "_generator", None) for layer in layers
+    )
     return [generator.state for generator in generators if generator is not None]
 
 
@@ -74,7 +82,10 @@ def start_at_epoch(model: Any, epoch: int) -> None:
 
 
 def call_after_tracing(model: Any, action: Callable[[], None]) -> None:
-    """Call ``action`` before the next training step, once tracing has created the metrics. An eager model never calls it."""
+    """Call ``action`` before the next training step, once tracing has created the metrics.
+
+    An eager model never calls it.
+    """
     train = model.train_function
 
     def first_step(iterator: Any) -> Any:
@@ -88,9 +99,16 @@ def call_after_tracing(model: Any, action: Callable[[], None]) -> None:
 
 
 def correct_batch_logs(model: Any, logs: dict[str, float]) -> dict[str, float]:
-    """Undo a mistake of ``fit`` on several workers: each replica returns a metric's result for all of them, and it adds these up."""
+    """Undo a mistake of ``fit`` on several workers: each replica returns a metric's result for all
+    of them, and it adds these up.
+    """
     strategy = model.distribute_strategy
-    if not isinstance(strategy, tf.distribute.MultiWorkerMirroredStrategy) or model.distribute_reduction_method not in ("auto", "sum"):
+    if not isinstance(
+        strategy, tf.distribute.MultiWorkerMirroredStrategy
+    ) or model.distribute_reduction_method not in ("auto", "sum"):
         return logs
     summed = {metric.name for metric in model.metrics}
-    return {name: value / strategy.num_replicas_in_sync if name in summed else value for name, value in logs.items()}
+    return {
+        name: value / strategy.num_replicas_in_sync if name in summed else value
+        for name, value in logs.items()
+    }

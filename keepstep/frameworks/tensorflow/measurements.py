@@ -20,12 +20,22 @@ _ONLY_WAITS = re.compile(r"\w*(Recv|PartitionedCall|While|If|Case)")  # for othe
 
 
 def gradient_bytes(parts: Collection[Any], optimizers: int) -> int | None:
-    """Return None if there are more models than optimizers, because one may be a teacher or an average."""
-    models = [found for part in parts if hasattr(type(part), "trainable_variables") and (found := part.trainable_variables)]
-    single = [part for part in parts if isinstance(unwrap_variable(part), tf.Variable) and part.trainable]
+    """Return None if there are more models than optimizers, because one may be a teacher or an
+    average.
+    """
+    models = [
+        found
+        for part in parts
+        if hasattr(type(part), "trainable_variables") and (found := part.trainable_variables)
+    ]
+    single = [
+        part for part in parts if isinstance(unwrap_variable(part), tf.Variable) and part.trainable
+    ]
     if len(models) > max(1, optimizers):
         return None
-    variables = {id(variable): variable for group in (*models, single) for variable in group}.values()
+    variables = {
+        id(variable): variable for group in (*models, single) for variable in group
+    }.values()
     sizes = ((math.prod(variable.shape), tf.as_dtype(variable.dtype)) for variable in variables)
     return sum(count * dtype.size for count, dtype in sizes if dtype.is_floating) or None
 
@@ -41,15 +51,29 @@ def read_trace_events(file: Path) -> Iterator[TraceEvent]:
         operations = _types(names) if on_cpu and plane.name == HOST else {}
         for lane, line in enumerate(plane.lines):
             has_kernels = plane.name.startswith(GPU) and line.name.startswith(STREAM)
-            wanted = names if has_kernels else marks if line.name.startswith("tf_data") else marks | operations
+            wanted = (
+                names
+                if has_kernels
+                else marks
+                if line.name.startswith("tf_data")
+                else marks | operations
+            )
             for event in line.events:
                 if event.metadata_id in wanted:
                     start = line.timestamp_ns + event.offset_ps // 1000
-                    yield TraceEvent(plane.name, lane, wanted[event.metadata_id], start, start + event.duration_ps // 1000)
+                    yield TraceEvent(
+                        plane.name,
+                        lane,
+                        wanted[event.metadata_id],
+                        start,
+                        start + event.duration_ps // 1000,
+                    )
 
 
 def _types(names: dict[int, str]) -> dict[int, str]:
-    found = {number: match[1] for number, name in names.items() if (match := _OPERATION.fullmatch(name))}
+    found = {
+        number: match[1] for number, name in names.items() if (match := _OPERATION.fullmatch(name))
+    }
     return {number: kind for number, kind in found.items() if not _ONLY_WAITS.fullmatch(kind)}
 
 
@@ -63,7 +87,10 @@ def prepare_all_reduce(strategy: Any, values: Any) -> PreparedAllReduce:
         total = tf.distribute.get_replica_context().all_reduce("SUM", tf.identity(copy))
         return total, total[0]
 
-    graph = tf.function(lambda copies: strategy.experimental_local_results(strategy.run(on_replica, (copies,))), autograph=False)
+    graph = tf.function(
+        lambda copies: strategy.experimental_local_results(strategy.run(on_replica, (copies,))),
+        autograph=False,
+    )
 
     def run() -> Any:
         total, first = graph(copies)[0]

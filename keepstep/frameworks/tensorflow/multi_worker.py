@@ -1,7 +1,8 @@
 """Creates the MultiWorkerMirroredStrategy of a rank from its TF_CONFIG.
 
-We turn off TensorFlow's coordination service and health checks. They end healthy workers when one is silent for a few seconds, or when
-rank 0 finishes first. Then the wrong rank gets the blame. KeepStep watches the ranks itself.
+We turn off TensorFlow's coordination service and health checks. They end healthy workers when one
+is silent for a few seconds, or when rank 0 finishes first. Then the wrong rank gets the blame.
+KeepStep watches the ranks itself.
 """
 
 from __future__ import annotations
@@ -26,16 +27,24 @@ RETRY_S = 0.01
 
 
 def join_workers(place: RankPosition) -> Any:
-    """Return the strategy once all workers listen. Raises StateError if the script has already started TensorFlow."""
-    WORKERS.check(Context=context.context(), CollectiveAllReduceExtended=CollectiveAllReduceExtended)
+    """Return the strategy once all workers listen.
+
+    Raises StateError if the script has already started TensorFlow.
+    """
+    WORKERS.check(
+        Context=context.context(), CollectiveAllReduceExtended=CollectiveAllReduceExtended
+    )
     if context.context()._initialized:
         raise StateError(
-            "keepstep.start creates the MultiWorkerMirroredStrategy. Call it before the first TensorFlow operation, "
+            "keepstep.start creates the MultiWorkerMirroredStrategy. "
+            "Call it before the first TensorFlow operation, "
             "and use run.strategy instead of your own"
         )
     gpus = tf.config.list_physical_devices("GPU")
     if gpus:
-        tf.config.set_visible_devices(gpus[place.local_rank % len(gpus) :: place.local_world_size], "GPU")
+        tf.config.set_visible_devices(
+            gpus[place.local_rank % len(gpus) :: place.local_world_size], "GPU"
+        )
     context.context().configure_coordination_service(service_type="")
     WORKERS.replace(CollectiveAllReduceExtended, _enable_check_health=False)
     # By default, gradients go through gRPC even between GPUs. NCCL refuses ranks that share one.
@@ -54,7 +63,10 @@ def join_workers(place: RankPosition) -> Any:
 
 
 def wait_for_peer(peer: str) -> None:
-    """Wait until "host:port" listens, because gRPC pauses for a second after a refused connection. The job's timeouts limit the wait."""
+    """Wait until "host:port" listens, because gRPC pauses for a second after a refused connection.
+
+    The job's timeouts limit the wait.
+    """
     host, _, port = peer.rpartition(":")
     while True:
         try:
@@ -64,7 +76,9 @@ def wait_for_peer(peer: str) -> None:
 
 
 def refuse_keras_3_fit(strategy: Any) -> None:
-    """Make ``fit`` of a Keras 3 model in the strategy's scope explain the problem, instead of failing deep inside TensorFlow."""
+    """Make ``fit`` of a Keras 3 model in the strategy's scope explain the problem, instead of
+    failing deep inside TensorFlow.
+    """
 
     def fit(original: Any, model: Any, /, *args: Any, **options: Any) -> Any:
         if model.distribute_strategy is strategy:

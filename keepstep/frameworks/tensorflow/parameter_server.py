@@ -1,7 +1,8 @@
 """The adapter for TensorFlow's ParameterServerStrategy.
 
-Only the chief runs the script beyond ``keepstep.start``. Workers and parameter servers run TensorFlow's server instead. The chief reads the
-variables from the parameter servers for each snapshot, so all saved state is its own.
+Only the chief runs the script beyond ``keepstep.start``. Workers and parameter servers run
+TensorFlow's server instead. The chief reads the variables from the parameter servers for each
+snapshot, so all saved state is its own.
 """
 
 from __future__ import annotations
@@ -59,12 +60,25 @@ class ParameterServerAdapter(TensorFlowAdapter):
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
         task = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
-        gpus = choose_worker_gpus(len(tf.config.list_physical_devices("GPU")), environment.place) if task.task_type == "worker" else []
-        options = tf.compat.v1.GPUOptions(visible_device_list=",".join(map(str, gpus)), allow_growth=True)
-        return _start_server(task.task_type, task.task_id, tf.compat.v1.ConfigProto(device_count={"GPU": len(gpus)}, gpu_options=options))
+        gpus = (
+            choose_worker_gpus(len(tf.config.list_physical_devices("GPU")), environment.place)
+            if task.task_type == "worker"
+            else []
+        )
+        options = tf.compat.v1.GPUOptions(
+            visible_device_list=",".join(map(str, gpus)), allow_growth=True
+        )
+        return _start_server(
+            task.task_type,
+            task.task_id,
+            tf.compat.v1.ConfigProto(device_count={"GPU": len(gpus)}, gpu_options=options),
+        )
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
-        """Return everything as the chief's own state. No other node has a replica, so its neighbor must keep a copy."""
+        """Return everything as the chief's own state.
+
+        No other node has a replica, so its neighbor must keep a copy.
+        """
         shared, own = super().capture(parts)
         own.parts |= {name: state | own.parts[name] for name, state in shared.items()}
         return {}, own
@@ -76,18 +90,26 @@ class ParameterServerAdapter(TensorFlowAdapter):
 
 
 def choose_worker_gpus(gpus: int, place: RankPosition) -> list[int]:
-    """Return which of its node's GPUs a worker uses. TensorFlow requires the same number for all workers."""
+    """Return which of its node's GPUs a worker uses.
+
+    TensorFlow requires the same number for all workers.
+    """
     share = min(gpus, max(1, gpus // place.local_world_size))
     return [(place.local_rank * share + offset) % gpus for offset in range(share)]
 
 
 def _start_server(role: str, index: int, config: Any = None) -> Any:
     cluster = tf.distribute.cluster_resolver.TFConfigClusterResolver().cluster_spec()
-    server = tf.distribute.Server(cluster, job_name=role, task_index=index, protocol="grpc", config=config)
+    server = tf.distribute.Server(
+        cluster, job_name=role, task_index=index, protocol="grpc", config=config
+    )
     listen_only_at(cluster.task_address(role, index))
     return server
 
 
 def _free_addresses(count: int) -> list[str]:
     with ExitStack() as stack:
-        return [f"127.0.0.1:{stack.enter_context(socket.create_server(('127.0.0.1', 0))).getsockname()[1]}" for _ in range(count)]
+        listeners = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
+        ]
+        return [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]

@@ -1,4 +1,7 @@
-"""Takes snapshots of a ``fit`` whose script has not added the callback. An undisturbed run computes what it would without KeepStep."""
+"""Takes snapshots of a ``fit`` whose script has not added the callback.
+
+An undisturbed run computes what it would without KeepStep.
+"""
 
 from __future__ import annotations
 
@@ -22,16 +25,21 @@ from keepstep.reasons import EventReason
 from keepstep.state.tree import StateError, flatten_tree
 
 _SKIPPED = (
-    "KeepStep skipped a fit that had finished before the restart. The code up to the next fit runs with the newest weights, "
-    "so what it saves or evaluates differs. To avoid that, add the callback keepstep.keras.KeepStep and check its `skipped`"
+    "KeepStep skipped a fit that had finished before the restart. "
+    "The code up to the next fit runs with the newest weights, "
+    "so what it saves or evaluates differs. "
+    "To avoid that, add the callback keepstep.keras.KeepStep and check its `skipped`"
 )
 _OTHER_LENGTH = (
-    "This fit has epochs={now}, but had epochs={before} before the restart. KeepStep resumes after epoch {epoch}. "
-    "If your script subtracts finished epochs itself, it now trains too few: pass initial_epoch instead"
+    "This fit has epochs={now}, but had epochs={before} before the restart. "
+    "KeepStep resumes after epoch {epoch}. "
+    "If your script subtracts finished epochs itself, it now trains too few: "
+    "pass initial_epoch instead"
 )
 _PARTLY_RESTORED = (
-    "The restart has restored the model's weights, but not its optimizer or the variables that it creates later ({}). "
-    "Training goes on, and these start over. Create all variables before the first fit"
+    "The restart has restored the model's weights, but not its optimizer or the variables that "
+    "it creates later ({}). Training goes on, and these start over. "
+    "Create all variables before the first fit"
 )
 MAX_FITS_PER_STAGE = 1000  # each snapshot holds the callbacks' state of them all
 _FIT_COUNT = "fit_count"
@@ -69,7 +77,11 @@ def fit_with_snapshots(call: FitCall) -> Any:
     if isinstance(adapter, _PassiveTensorFlowAdapter):
         run.strategy = adapter.strategy = model.distribute_strategy
     main = getattr(model, "optimizer", None)
-    optimizers = {f"model_{name}": value for name, value in vars(model).items() if is_optimizer(value) and value is not main}
+    optimizers = {
+        f"model_{name}": value
+        for name, value in vars(model).items()
+        if is_optimizer(value) and value is not main
+    }
     callback = _AutomaticKeepStep(run, **optimizers)
     if model not in _abandoned and callback.begins_stage(model):
         _prepare_stage(run, call)
@@ -77,7 +89,11 @@ def fit_with_snapshots(call: FitCall) -> Any:
         _count_fit(run, model)
     if model in _abandoned:
         step_down, reason, remedy = _abandoned[model]
-        return fit_with_backups(call, ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, remedy), step_down.announce)
+        return fit_with_backups(
+            call,
+            ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, remedy),
+            step_down.announce,
+        )
     call.arguments["callbacks"] = [*call.callbacks, callback]
     adapter.is_unasked = True
     try:
@@ -94,7 +110,9 @@ def fit_with_snapshots(call: FitCall) -> Any:
 
 def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
     run._session.end_stage()
-    run._session.stages.upcoming = hyperparameters = describe_keras(call.model, call.arguments["batch_size"])
+    run._session.stages.upcoming = hyperparameters = describe_keras(
+        call.model, call.arguments["batch_size"]
+    )
     step_down = run._session.stage.memory[_STEP_DOWN] = StepDownHandler(hyperparameters)
     run._session.stage.memory[_FIT_COUNT] = 0
     earlier = step_down.recall()
@@ -142,7 +160,9 @@ class _AutomaticKeepStep(KeepStep):
         self._is_first_batch = True
         epochs = self.params["epochs"]
         if self._saved is not None and self._saved.get("epochs", epochs) > epochs:
-            text = _OTHER_LENGTH.format(now=epochs, before=self._saved["epochs"], epoch=self._saved["epoch"])
+            text = _OTHER_LENGTH.format(
+                now=epochs, before=self._saved["epochs"], epoch=self._saved["epoch"]
+            )
             self._run._session.warn(EventReason.STATE_CHANGED, text, text)
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:

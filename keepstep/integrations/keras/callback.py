@@ -1,7 +1,9 @@
-"""The Keras callback ``KeepStep``: it restores training, counts each batch as a step, and stops when the job is stopped.
+"""The Keras callback ``KeepStep``: it restores training, counts each batch as a step, and stops
+when the job is stopped.
 
-A batch counts as finished only after all other callbacks have run, and the last batch of an epoch only after validation and every
-``on_epoch_end``. A failure before that repeats the batch and everything that follows. So KeepStep always runs last, wherever you list it.
+A batch counts as finished only after all other callbacks have run, and the last batch of an epoch
+only after validation and every ``on_epoch_end``. A failure before that repeats the batch and
+everything that follows. So KeepStep always runs last, wherever you list it.
 """
 
 from __future__ import annotations
@@ -42,16 +44,23 @@ _END_OF_EPOCH = "end of epoch"
 # Models that have begun a stage; two that take turns would begin stages without end.
 _trained: WeakSet[Any] = WeakSet()
 _CSV_LOGGERS = tuple(package.callbacks.CSVLogger for package in legacy_keras.PACKAGES)
-_LOST_MODEL = "The model of this fit is not saved, so a restart loses it. Pass it to run.restore(model=model)"
+_LOST_MODEL = (
+    "The model of this fit is not saved, so a restart loses it. Pass it to run.restore(model=model)"
+)
 _LOST_DATA = (
-    "The Batches of this fit are not saved, so every epoch has the same order and a restart repeats data. "
-    "Pass data=data to run.restore if you call it, otherwise to the first KeepStep callback"
+    "The Batches of this fit are not saved, so every epoch has the same order and a restart "
+    "repeats data. Pass data=data to run.restore if you call it, "
+    "otherwise to the first KeepStep callback"
 )
 _SLOW_REPLAY = (
-    "Reading the finished epochs of this fit again took over {limit:.0f} s, so KeepStep gave up. The fit makes the right number of "
-    "updates, but repeats earlier data. Use keepstep.data.Batches, which needs no reading"
+    "Reading the finished epochs of this fit again took over {limit:.0f} s, "
+    "so KeepStep gave up. The fit makes the right number of updates, but repeats earlier data. "
+    "Use keepstep.data.Batches, which needs no reading"
 )
-_OWN_LOOP = "This training does not use the fit of Keras, so a restart begins the epoch again. Use keepstep.data.Batches"
+_OWN_LOOP = (
+    "This training does not use the fit of Keras, so a restart begins the epoch again. "
+    "Use keepstep.data.Batches"
+)
 _LATE_PART = (
     "This callback cannot add {name} to the saved state, so a restart loses it. "
     "Pass it to run.restore if you call it, otherwise to the first KeepStep callback"
@@ -76,10 +85,12 @@ def _fits_of(run: Run) -> _StageFits:
 class KeepStep(legacy_keras.DualKerasCallback):
     """``model.fit(data.dataset(), callbacks=[KeepStep(run, data=data)])``.
 
-    ``parts`` are restored with the model, unless the script calls ``run.restore`` itself. Training resumes at the next batch.
-    With ``keepstep.data.Batches`` among the parts, a restart reads no data again. Other callbacks are restored too.
+    ``parts`` are restored with the model, unless the script calls ``run.restore`` itself. Training
+    resumes at the next batch. With ``keepstep.data.Batches`` among the parts, a restart reads no
+    data again. Other callbacks are restored too.
 
-    After ``fit``, ``skipped`` is true if the job had already reached a later fit, or was stopped in an earlier one.
+    After ``fit``, ``skipped`` is true if the job had already reached a later fit, or was stopped in
+    an earlier one.
     """
 
     is_automatic = False
@@ -111,7 +122,11 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def join_list(self, callback_list: Any) -> None:
         """Move to the end of the callback list, and put a helper at its start."""
         self._list, self._history = callback_list, getattr(self.model, "history", None)
-        others = [callback for callback in self._list.callbacks if callback is not self and not isinstance(callback, _FirstCallback)]
+        others = [
+            callback
+            for callback in self._list.callbacks
+            if callback is not self and not isinstance(callback, _FirstCallback)
+        ]
         self._list.callbacks = self._all = [_FirstCallback(self), *others, self]
 
     def run_fit(self, call: FitCall) -> Any:
@@ -133,37 +148,62 @@ class KeepStep(legacy_keras.DualKerasCallback):
             self._input = call.model._initial_epoch = None
 
     def fit_without_snapshots(self, call: FitCall, obstacle: ProtectionReport) -> Any:
-        """Run a fit that this callback cannot follow. Raises StateError if a restart would lose a part that the script has named."""
+        """Run a fit that this callback cannot follow.
+
+        Raises StateError if a restart would lose a part that the script has named.
+        """
         parts = [part for name, part in self._named.items() if name != "elastic"]
-        if self._run._session.stage.restored or not all(isinstance(part, Batches) for part in parts):
-            raise StateError(f"fit: {obstacle.reason}, so KeepStep cannot save the parts that you named. {obstacle.remedy}")
+        if self._run._session.stage.restored or not all(
+            isinstance(part, Batches) for part in parts
+        ):
+            raise StateError(
+                f"fit: {obstacle.reason}, so KeepStep cannot save the parts that you named. "
+                f"{obstacle.remedy}"
+            )
 
         def move_to_epoch(epoch: int, logs: Any) -> None:  # no step moves them
             for data in parts:
                 data.load_state_dict(data.state_dict() | {"epoch": epoch, "sample": 0})
 
         others = [callback for callback in call.callbacks if callback is not self]
-        call.arguments["callbacks"] = [*others, call.package.callbacks.LambdaCallback(on_epoch_begin=move_to_epoch)]
+        call.arguments["callbacks"] = [
+            *others,
+            call.package.callbacks.LambdaCallback(on_epoch_begin=move_to_epoch),
+        ]
         return fit_with_backups(call, obstacle)
 
     # -- the beginning
 
     def begins_stage(self, model: Any) -> bool:
-        """Return whether a fit of this model gets a state of its own. That of a new model does, such as in the next fold."""
+        """Return whether a fit of this model gets a state of its own.
+
+        That of a new model does, such as in the next fold.
+        """
         fits = _fits_of(self._run)
         if fits.restored:
-            if self._run._session.stages.is_automatic and model is not self._run._session.stage.parts.get("model"):
+            if (
+                self._run._session.stages.is_automatic
+                and model is not self._run._session.stage.parts.get("model")
+            ):
                 return True  # the number of such stages has a limit
-            return model not in _trained or self._run._session.stage.memory[IS_AUTOMATIC] != self.is_automatic
+            return (
+                model not in _trained
+                or self._run._session.stage.memory[IS_AUTOMATIC] != self.is_automatic
+            )
         return not self._run._session.stage.restored
 
     def begin(self) -> None:
-        """Restore the state and find where to resume, before any other callback learns that training begins."""
+        """Restore the state and find where to resume, before any other callback learns that
+        training begins.
+        """
         refuse_keras_backend("KeepStep callback")
         # A variable in tf_keras.
         executions = int(tf.convert_to_tensor(getattr(self.model, "steps_per_execution", 1)))
         if executions != 1:
-            raise StateError(f"steps_per_execution is {executions}, but KeepStep counts every step. Set it to 1 in model.compile")
+            raise StateError(
+                f"steps_per_execution is {executions}, but KeepStep counts every step. "
+                "Set it to 1 in model.compile"
+            )
         run = self._run
         fresh = self.begins_stage(self.model)
         source = self._input.find_batches() if self._input and not self.is_automatic else None
@@ -171,11 +211,21 @@ class KeepStep(legacy_keras.DualKerasCallback):
             run._session.end_stage()
             if not self._restore():
                 return
-            run._session.stage.memory |= {"fits": _StageFits(restored=True), IS_AUTOMATIC: self.is_automatic}
+            run._session.stage.memory |= {
+                "fits": _StageFits(restored=True),
+                IS_AUTOMATIC: self.is_automatic,
+            }
             _trained.add(self.model)
         self._warn_about_unsaved(source)
         stage = run._session.stage
-        self._data = next((part for part in stage.parts.values() if isinstance(part, Batches) and source in (None, part)), None)
+        self._data = next(
+            (
+                part
+                for part in stage.parts.values()
+                if isinstance(part, Batches) and source in (None, part)
+            ),
+            None,
+        )
         if source is None and self._data is None and run._session.environment.shm:
             risk = self._input.find_risk() if self._input else _OWN_LOOP
             if risk:
@@ -199,21 +249,36 @@ class KeepStep(legacy_keras.DualKerasCallback):
             self._first_epoch = self._data.epoch or self._first_epoch
 
     def _load(self, saved: dict[str, Any]) -> None:
-        """Take over this fit's part of the saved state. Release 0.2 saved no positions and no seed."""
+        """Take over this fit's part of the saved state.
+
+        Release 0.2 saved no positions and no seed.
+        """
         fits = _fits_of(self._run)
         first = self._position.first_epoch
         fits.seed = saved.get("seed", fits.seed)
         if len(saved["past"]) > self._earlier_fits:  # this fit had finished before the restart
-            self._position = FitPosition(*saved["ends"][self._earlier_fits]) if "ends" in saved else FitPosition(first, first + 1)
+            self._position = (
+                FitPosition(*saved["ends"][self._earlier_fits])
+                if "ends" in saved
+                else FitPosition(first, first + 1)
+            )
             self._whole_fit.load_state_dict(saved["past"][self._earlier_fits])
             self._skip()
         elif len(saved["past"]) == self._earlier_fits:
-            self._position = FitPosition(saved.get("first_epoch", 0), saved["epoch"], saved["batch"], saved.get("epoch_length"))
+            self._position = FitPosition(
+                saved.get("first_epoch", 0),
+                saved["epoch"],
+                saved["batch"],
+                saved.get("epoch_length"),
+            )
             self._saved, self._logs = saved, saved["logs"]
             self._first_epoch = self.params["epochs"] if saved["stopped"] else saved["epoch"]
             for logger in self._csv_loggers():
                 if logger.filename in saved["csv"]:  # otherwise CSVLogger would overwrite the file
-                    os.truncate(logger.filename, min(saved["csv"][logger.filename], os.path.getsize(logger.filename)))
+                    os.truncate(
+                        logger.filename,
+                        min(saved["csv"][logger.filename], os.path.getsize(logger.filename)),
+                    )
                     logger.append = True
 
     def _restore(self) -> bool:
@@ -224,14 +289,21 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def _warn_about_unsaved(self, source: Batches | None) -> None:
         parts = self._run._session.stage.parts
         expected = [(self.model, _LOST_MODEL), (source, _LOST_DATA)]
-        expected += [(part, _LATE_PART.format(name=name)) for name, part in self._named.items() if name not in (*parts, "elastic")]
+        expected += [
+            (part, _LATE_PART.format(name=name))
+            for name, part in self._named.items()
+            if name not in (*parts, "elastic")
+        ]
         for part, text in expected:
             if part is not None and all(part is not saved for saved in parts.values()):
                 self._run._session.warn(EventReason.STATE_NOT_SAVED, text, text)
 
     def on_train_begin(self, logs: Any = None) -> None:
         if self._list is None:
-            raise StateError("KeepStep: pass the callback to model.fit(callbacks=[...]). It cannot run inside another callback")
+            raise StateError(
+                "KeepStep: pass the callback to model.fit(callbacks=[...]). "
+                "It cannot run inside another callback"
+            )
         if not self.skipped:
             self._others = self._track_callbacks(self._run._session.warn)
         if self._saved is not None:
@@ -241,7 +313,10 @@ class KeepStep(legacy_keras.DualKerasCallback):
         self._move_to_first_epoch()
 
     def _prepare_input(self, data: FitInput) -> None:
-        """Bring the data to the start of the saved epoch. A skipped fit needs that too, because the next one may use its dataset."""
+        """Bring the data to the start of the saved epoch.
+
+        A skipped fit needs that too, because the next one may use its dataset.
+        """
         position = self._position
         epochs = self.params["epochs"]
         first = position.first_epoch
@@ -302,17 +377,26 @@ class KeepStep(legacy_keras.DualKerasCallback):
         self.skipped = True
 
     def _track_callbacks(self, warn: Callable[[EventReason, str, str], None]) -> AttributeTracker:
-        parts = self._run._session.stage.parts | {"fit.model": self.model, "fit.optimizer": getattr(self.model, "optimizer", None)}
+        parts = self._run._session.stage.parts | {
+            "fit.model": self.model,
+            "fit.optimizer": getattr(self.model, "optimizer", None),
+        }
         self._run._session.stage.saves_attributes_of(self._all[1:-1])
         return AttributeTracker(name_by_class(self._all[1:-1]), parts, warn)
 
     def _restore_again(self, saved: dict[str, Any]) -> None:
-        """Restore again: callbacks may have changed the state in ``on_train_begin`` or ``on_epoch_begin``."""
+        """Restore again: callbacks may have changed the state in ``on_train_begin`` or
+        ``on_epoch_begin``.
+        """
         self._run._session.stage.reapply()
         self._others.load_state_dict(saved["callbacks"])
 
     def _csv_loggers(self) -> list[Any]:
-        return [logger for logger in self._all if isinstance(logger, _CSV_LOGGERS) and os.path.isfile(logger.filename)]
+        return [
+            logger
+            for logger in self._all
+            if isinstance(logger, _CSV_LOGGERS) and os.path.isfile(logger.filename)
+        ]
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         self.model._initial_epoch = None
@@ -337,7 +421,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
         # Keras creates some in the first step.
         if data is not None and len(self._metric_variables()) < len(values):
             if legacy_keras.is_layer(self.model):
-                legacy_keras.call_after_tracing(self.model, lambda: assign_variables(self._metric_variables(), values))
+                legacy_keras.call_after_tracing(
+                    self.model, lambda: assign_variables(self._metric_variables(), values)
+                )
                 return
             self.model._symbolic_build(data_batch=data.peek())
         assign_variables(self._metric_variables(), values)
@@ -370,7 +456,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     def _batch_metrics(self, logs: dict[str, Any] | None) -> dict[str, float]:
         return (
-            legacy_keras.correct_batch_logs(self.model, _pick_numbers(logs)) if legacy_keras.is_layer(self.model) else _pick_numbers(logs)
+            legacy_keras.correct_batch_logs(self.model, _pick_numbers(logs))
+            if legacy_keras.is_layer(self.model)
+            else _pick_numbers(logs)
         )
 
     def _ends_epoch(self) -> bool:
@@ -438,7 +526,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
             "logs": self._logs,
             "metrics": read_variables(self._metric_variables()),
             "callbacks": self._others.state_dict(),
-            "csv": {logger.filename: os.path.getsize(logger.filename) for logger in self._csv_loggers()},
+            "csv": {
+                logger.filename: os.path.getsize(logger.filename) for logger in self._csv_loggers()
+            },
         }
 
 

@@ -1,6 +1,8 @@
-"""Gives each ``model.fit`` the best protection that fits it: snapshots, Keras's own weight files, or none.
+"""Gives each ``model.fit`` the best protection that fits it: snapshots, Keras's own weight files,
+or none.
 
-The hook runs in the middle of an import, and Keras may use another backend. So TensorFlow loads only when a fit needs it.
+The hook runs in the middle of an import, and Keras may use another backend. So TensorFlow loads
+only when a fit needs it.
 """
 
 from __future__ import annotations
@@ -17,7 +19,11 @@ from keepstep.common.user_code import note_trainer_caller
 from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
 from keepstep.integrations.keras.fallback import fit_with_backups, tolerate_torn_backup
 from keepstep.integrations.keras.fit_call import FitCall
-from keepstep.integrations.trainers.auto_callback import find_script_run, is_left_to_script, step_aside_in_thread
+from keepstep.integrations.trainers.auto_callback import (
+    find_script_run,
+    is_left_to_script,
+    step_aside_in_thread,
+)
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.tensorflow import FIT, LEGACY_RESUME, RESUME
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
@@ -27,7 +33,9 @@ from keepstep.rank.concurrent_trainings import claim_for_trainer
 from keepstep.rank.step_down import step_down
 from keepstep.state.arrays import isinstance_by_name
 
-_ADD_CALLBACK = "Call keepstep.start(), use run.strategy, and add the callback keepstep.keras.KeepStep"
+_ADD_CALLBACK = (
+    "Call keepstep.start(), use run.strategy, and add the callback keepstep.keras.KeepStep"
+)
 _TESTED_VERSION = "Use TensorFlow from 2.18 with Keras from 3.5"
 # A fit inside a callback belongs to the step of the outer one.
 _is_fitting = ContextVar("is_fitting", default=False)
@@ -59,11 +67,23 @@ def _fit(package: Any, fit: Any, model: Any, /, *args: Any, **options: Any) -> A
 
 
 def _protect(call: FitCall) -> Any:
-    ours = [callback for callback in call.callbacks if isinstance_by_name(callback, "keepstep.integrations.keras.callback.KeepStep")]
+    ours = [
+        callback
+        for callback in call.callbacks
+        if isinstance_by_name(callback, "keepstep.integrations.keras.callback.KeepStep")
+    ]
     if ours:
         obstacle = _find_model_obstacle(call)
-        return ours[0].run_fit(call) if obstacle is None else ours[0].fit_without_snapshots(call, obstacle)
-    if not os.environ.get("KEEPSTEP_SHM") or os.environ.get(CALLBACKS_VARIABLE) == "0" or is_left_to_script(is_keras=True):
+        return (
+            ours[0].run_fit(call)
+            if obstacle is None
+            else ours[0].fit_without_snapshots(call, obstacle)
+        )
+    if (
+        not os.environ.get("KEEPSTEP_SHM")
+        or os.environ.get(CALLBACKS_VARIABLE) == "0"
+        or is_left_to_script(is_keras=True)
+    ):
         return call.run()
     with ExitStack() as undo:
         for callback in call.callbacks_of("BackupAndRestore"):
@@ -72,7 +92,11 @@ def _protect(call: FitCall) -> Any:
             return call.run()
         obstacle = _find_process_obstacle(call)
         if obstacle:
-            step_down(_backed_up(obstacle.reason, obstacle.remedy) if call.callbacks_of("BackupAndRestore") else obstacle)
+            step_down(
+                _backed_up(obstacle.reason, obstacle.remedy)
+                if call.callbacks_of("BackupAndRestore")
+                else obstacle
+            )
             return call.run()
         obstacle = _find_model_obstacle(call) or _find_state_obstacle(call)
         if obstacle:
@@ -88,7 +112,9 @@ def _find_process_obstacle(call: FitCall) -> ProtectionReport | None:
     """Return why KeepStep can add no callback at all."""
     environment = read_environment()
     if environment.role or (environment.place.world_size > 1 and find_script_run() is None):
-        return _unprotected("This fit runs on several ranks, and the script connects them itself", _ADD_CALLBACK)
+        return _unprotected(
+            "This fit runs on several ranks, and the script connects them itself", _ADD_CALLBACK
+        )
     if isinstance(call.arguments["callbacks"], call.package.callbacks.CallbackList):
         return _unprotected("This fit has its own CallbackList", "Pass the callbacks as a list")
     return find_other_launcher(environment)
@@ -98,7 +124,10 @@ def _find_model_obstacle(call: FitCall) -> ProtectionReport | None:
     """Return why the callback ``KeepStep`` cannot follow this fit."""
     backend = call.package.backend.backend()
     if backend != "tensorflow":
-        return _backed_up(f"KeepStep cannot take snapshots of Keras on the {backend} backend", "Set KERAS_BACKEND to tensorflow")
+        return _backed_up(
+            f"KeepStep cannot take snapshots of Keras on the {backend} backend",
+            "Set KERAS_BACKEND to tensorflow",
+        )
     try:
         (LEGACY_RESUME if call.package.__name__ == "tf_keras" else RESUME).check(Model=call.model)
     except PatchMismatch as mismatch:
@@ -106,16 +135,22 @@ def _find_model_obstacle(call: FitCall) -> ProtectionReport | None:
     executions = getattr(call.model, "steps_per_execution", None)
     # A variable in tf_keras.
     if executions is not None and sys.modules["tensorflow"].convert_to_tensor(executions) != 1:
-        return _backed_up("This fit runs several steps at once", "Set steps_per_execution to 1 in model.compile")
+        return _backed_up(
+            "This fit runs several steps at once", "Set steps_per_execution to 1 in model.compile"
+        )
     return None
 
 
 def _find_state_obstacle(call: FitCall) -> ProtectionReport | None:
-    """Try to read the model's state now, so that no snapshot can end a training that never asked for one."""
+    """Try to read the model's state now, so that no snapshot can end a training that never asked
+    for one.
+    """
     try:
         from keepstep.integrations.keras.auto_callback import check_state
 
         check_state(call.model)
     except Exception as error:
-        return _backed_up(f"KeepStep cannot read the state of this model: {error!r}", _TESTED_VERSION)
+        return _backed_up(
+            f"KeepStep cannot read the state of this model: {error!r}", _TESTED_VERSION
+        )
     return None

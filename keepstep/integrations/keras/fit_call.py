@@ -1,4 +1,7 @@
-"""One call of Keras's ``fit``, which KeepStep may run with other arguments. Importing it loads no framework."""
+"""One call of Keras's ``fit``, which KeepStep may run with other arguments.
+
+Importing it loads no framework.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,10 @@ from typing import Any
 
 @dataclass
 class FitCall:
-    """``package`` is keras or tf_keras. ``arguments`` has all of them by name, except for the model."""
+    """``package`` is keras or tf_keras.
+
+    ``arguments`` has all of them by name, except for the model.
+    """
 
     package: Any
     fit: Callable[..., Any]
@@ -30,16 +36,30 @@ class FitCall:
         return [] if given is None else [given]
 
     def callbacks_of(self, class_name: str) -> list[Any]:
-        return [callback for callback in self.callbacks if isinstance(callback, getattr(self.package.callbacks, class_name, ()))]
+        return [
+            callback
+            for callback in self.callbacks
+            if isinstance(callback, getattr(self.package.callbacks, class_name, ()))
+        ]
 
     def run(self, **changes: Any) -> Any:
         return self.fit(self.model, **self.arguments | changes)
 
     def create_variables(self) -> None:
-        """Train one batch, because layers and optimizers may create their variables only then. A restore must follow."""
+        """Train one batch, because layers and optimizers may create their variables only then.
+
+        A restore must follow.
+        """
 
         def stop(batch: int, logs: Any) -> None:
             self.model.stop_training = True
 
         stopper = self.package.callbacks.LambdaCallback(on_train_batch_end=stop)
-        self.run(callbacks=[stopper], initial_epoch=0, epochs=1, validation_data=None, validation_split=0.0, verbose=0)
+        self.run(
+            callbacks=[stopper],
+            initial_epoch=0,
+            epochs=1,
+            validation_data=None,
+            validation_split=0.0,
+            verbose=0,
+        )

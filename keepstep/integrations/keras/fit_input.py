@@ -1,4 +1,6 @@
-"""What KeepStep knows about the training data of a ``fit``, and whether a restart gets the same order."""
+"""What KeepStep knows about the training data of a ``fit``, and whether a restart gets the same
+order.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,11 @@ MAX_ARRAY_BYTES = 64 * 2**20  # the graph holds a copy of the pipeline's arrays
 
 
 # With these, a step would not train the batch at the saved position.
-_REFUSED = {"RepeatDataset": ".repeat()", "CacheDataset": ".cache()", "ShuffleDataset": ".shuffle()"}
+_REFUSED = {
+    "RepeatDataset": ".repeat()",
+    "CacheDataset": ".cache()",
+    "ShuffleDataset": ".shuffle()",
+}
 _RANDOM = ("ShuffleDataset", "RandomDataset")  # the start of the names of classes and operations
 # Only the graph shows whether these keep their order.
 _OPAQUE = ("Parallel", "Interleave", "FlatMap")
@@ -26,16 +32,19 @@ _DEFAULT_SEED = 87654321  # what TensorFlow reports if the script has set none
 # Keras then has a fixed seed of its own.
 _SEEDS_ARRAYS = tuple(map(int, keras.__version__.split(".")[:2])) >= (3, 16)
 _UNSEEDED = (
-    "This fit shuffles its data, but TensorFlow has no global seed. So a restart may repeat some samples of the epoch, and leave out "
-    "others. Call keras.utils.set_random_seed before you create the data"
+    "This fit shuffles its data, but TensorFlow has no global seed. "
+    "So a restart may repeat some samples of the epoch, and leave out others. "
+    "Call keras.utils.set_random_seed before you create the data"
 )
 _UNORDERED = (
-    "KeepStep cannot restore the order of data with deterministic=False. So a restart may repeat some samples, and leave out others. "
+    "KeepStep cannot restore the order of data with deterministic=False. "
+    "So a restart may repeat some samples, and leave out others. "
     "Set deterministic=True in the dataset's calls and options"
 )
 _UNKNOWN = (
-    "KeepStep cannot save the order of this fit's data, which comes from {source}. If that order is random, a restart repeats some "
-    "samples of the epoch, and leaves out others. Use arrays, tf.data without a generator, or keepstep.data.Batches"
+    "KeepStep cannot save the order of this fit's data, which comes from {source}. "
+    "If that order is random, a restart repeats some samples of the epoch, "
+    "and leaves out others. Use arrays, tf.data without a generator, or keepstep.data.Batches"
 )
 
 
@@ -49,25 +58,43 @@ class FitInput:
         self._has_steps = arguments.get("steps_per_epoch") not in (None, -1)
         self._datasets = list(_walk(self._x))
         kinds = {path[-1] for _, path in self._datasets}
-        self.is_arrays = any(tf.is_tensor(leaf) or hasattr(leaf, "ndim") for leaf in tf.nest.flatten(self._x))
-        self._shuffle = arguments.get("shuffle") if self.is_arrays else not kinds.isdisjoint(_RANDOM)
-        self._is_seeded = tf.compat.v1.get_seed(1)[0] != _DEFAULT_SEED or (self.is_arrays and _SEEDS_ARRAYS and not is_legacy)
+        self.is_arrays = any(
+            tf.is_tensor(leaf) or hasattr(leaf, "ndim") for leaf in tf.nest.flatten(self._x)
+        )
+        self._shuffle = (
+            arguments.get("shuffle") if self.is_arrays else not kinds.isdisjoint(_RANDOM)
+        )
+        self._is_seeded = tf.compat.v1.get_seed(1)[0] != _DEFAULT_SEED or (
+            self.is_arrays and _SEEDS_ARRAYS and not is_legacy
+        )
         self.has_cache = "CacheDataset" in kinds
         # An epoch depends on how much of the earlier ones was read.
-        self.spans_epochs = self._has_steps or "RepeatDataset" in kinds or (self.is_arrays and is_legacy)
+        self.spans_epochs = (
+            self._has_steps or "RepeatDataset" in kinds or (self.is_arrays and is_legacy)
+        )
         shuffles = {id(dataset) for dataset, path in self._datasets if path[-1] == "ShuffleDataset"}
-        self.shares_shuffle = any(id(dataset) in shuffles for dataset, _ in _walk(arguments.get("validation_data")))
+        self.shares_shuffle = any(
+            id(dataset) in shuffles for dataset, _ in _walk(arguments.get("validation_data"))
+        )
 
     def find_batches(self) -> Batches | None:
-        """Return the source of the data, if it is a ``Batches``. Raises StateError if the fit would not follow its position."""
-        sources = ((dataset.keepstep_batches, path) for dataset, path in self._datasets if hasattr(dataset, "keepstep_batches"))
+        """Return the source of the data, if it is a ``Batches``.
+
+        Raises StateError if the fit would not follow its position.
+        """
+        sources = (
+            (dataset.keepstep_batches, path)
+            for dataset, path in self._datasets
+            if hasattr(dataset, "keepstep_batches")
+        )
         data, kinds = next(sources, (None, ()))
         refused = [call for kind, call in _REFUSED.items() if kind in kinds]
         if data is not None and self._has_steps:
             refused.append("steps_per_epoch")
         if refused:
             raise StateError(
-                f"fit: KeepStep cannot track the position in this data. Remove {' and '.join(refused)}. "
+                "fit: KeepStep cannot track the position in this data. "
+                f"Remove {' and '.join(refused)}. "
                 "data.dataset() shuffles, ends each epoch and starts the next one by itself"
             )
         return data
@@ -79,8 +106,13 @@ class FitInput:
         if any(path[-2:] == ("FlatMapDataset", "TensorDataset") for _, path in self._datasets):
             return _UNKNOWN.format(source="Dataset.from_generator")
         nodes = list(self._read_opaque_nodes())
-        is_unordered = any("deterministic" in node.attr and node.attr["deterministic"].s == b"false" for node in nodes)
-        if is_unordered or (self._datasets and self._datasets[0][0].options().deterministic is False):
+        is_unordered = any(
+            "deterministic" in node.attr and node.attr["deterministic"].s == b"false"
+            for node in nodes
+        )
+        if is_unordered or (
+            self._datasets and self._datasets[0][0].options().deterministic is False
+        ):
             return _UNORDERED
         is_random = self._shuffle or any(node.op.startswith(_RANDOM) for node in nodes)
         return _UNSEEDED if is_random and not self._is_seeded and not self.needs_seed else None
@@ -89,10 +121,16 @@ class FitInput:
         for dataset, (*later, kind) in self._datasets:
             # A graph includes its inputs.
             if kind.startswith(_OPAQUE) and not any(name.startswith(_OPAQUE) for name in later):
-                yield from read_nodes(dataset, [source for source, path in _walk(dataset) if path[-1].startswith("Tensor")])
+                yield from read_nodes(
+                    dataset,
+                    [source for source, path in _walk(dataset) if path[-1].startswith("Tensor")],
+                )
 
     def control_shuffle(self) -> ExitStack:
-        """Make Keras shuffle arrays by ``set_seed`` if the script has no seed. A global one would give each epoch the same order."""
+        """Make Keras shuffle arrays by ``set_seed`` if the script has no seed.
+
+        A global one would give each epoch the same order.
+        """
         if self._is_seeded or not self.is_arrays or self._shuffle is not True:
             return ExitStack()
 
@@ -103,7 +141,9 @@ class FitInput:
                 self._seed = ResourceVariable([0, 0], dtype=tf.int64, trainable=False)
             return tf.random.experimental.stateless_shuffle(indices, self._seed.assign_add([0, 1]))
 
-        undo = ARRAY_ORDER.replace(self._random, shuffle=tf.autograph.experimental.do_not_convert(shuffle))
+        undo = ARRAY_ORDER.replace(
+            self._random, shuffle=tf.autograph.experimental.do_not_convert(shuffle)
+        )
         return undo
 
     @property
@@ -128,11 +168,17 @@ def _walk(dataset: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[Any, tuple
 def fetch_in_graph(model: Any) -> None:
     """Make a Keras 3 model use one graph for batches of all sizes.
 
-    From 3.16 on, Keras traces a special graph for the first size that it sees. It rounds differently, and a restart may see another first.
+    From 3.16 on, Keras traces a special graph for the first size that it sees. It rounds
+    differently, and a restart may see another first.
     """
     train = model.train_function
     is_from_keras = type(model).make_train_function is keras.Model.make_train_function
-    if not is_from_keras or model.run_eagerly or hasattr(train, "get_concrete_function") or isinstance(train, _GraphStep):
+    if (
+        not is_from_keras
+        or model.run_eagerly
+        or hasattr(train, "get_concrete_function")
+        or isinstance(train, _GraphStep)
+    ):
         return
     STABLE_GRAPH.replace(model, train_function=_GraphStep(train))
 
@@ -152,18 +198,28 @@ class _GraphStep:
 
 
 def read_nodes(dataset: Any, arrays: list[Any]) -> list[Any]:
-    """Return the operations of a dataset and its functions, or none if it is too large. ``arrays`` are its sources in memory."""
+    """Return the operations of a dataset and its functions, or none if it is too large.
+
+    ``arrays`` are its sources in memory.
+    """
     try:
         if sum(map(_estimate_bytes, arrays)) > MAX_ARRAY_BYTES:
             return []
         variant = tf.data.experimental.to_variant(dataset)
         policy = tf.data.experimental.ExternalStatePolicy.IGNORE.value
-        graph = tf.compat.v1.GraphDef.FromString(tf.raw_ops.DatasetToGraphV2(input_dataset=variant, external_state_policy=policy).numpy())
+        graph = tf.compat.v1.GraphDef.FromString(
+            tf.raw_ops.DatasetToGraphV2(input_dataset=variant, external_state_policy=policy).numpy()
+        )
     except Exception:  # a dataset without a graph can still train
         return []
-    return [*graph.node, *(node for function in graph.library.function for node in function.node_def)]
+    return [
+        *graph.node,
+        *(node for function in graph.library.function for node in function.node_def),
+    ]
 
 
 def _estimate_bytes(source: Any) -> int:
     sample = tf.nest.flatten(list(source.take(1)), expand_composites=True)
-    return len(source) * sum(int(tf.strings.length(tf.io.serialize_tensor(tensor))) for tensor in sample)
+    return len(source) * sum(
+        int(tf.strings.length(tf.io.serialize_tensor(tensor))) for tensor in sample
+    )

@@ -1,6 +1,8 @@
-"""Brings a restarted ``fit`` to its position in any data: Keras runs its own loops again, without training and without other callbacks.
+"""Brings a restarted ``fit`` to its position in any data: Keras runs its own loops again, without
+training and without other callbacks.
 
-So Keras creates the same iterators as before, in any version. With a seed, their number decides how tf.data shuffles.
+So Keras creates the same iterators as before, in any version. With a seed, their number decides how
+tf.data shuffles.
 """
 
 from __future__ import annotations
@@ -77,9 +79,19 @@ class BatchReplay(ReplayCallback):
 
 
 class EpochReplay(ReplayCallback):
-    """Passes the epochs before ``position``, and reads only what later epochs depend on. After ``limit_s``, it only counts."""
+    """Passes the epochs before ``position``, and reads only what later epochs depend on.
 
-    def __init__(self, arrive: Callable[[], None], creates_variables: bool, data: FitInput, position: FitPosition, limit_s: float) -> None:
+    After ``limit_s``, it only counts.
+    """
+
+    def __init__(
+        self,
+        arrive: Callable[[], None],
+        creates_variables: bool,
+        data: FitInput,
+        position: FitPosition,
+        limit_s: float,
+    ) -> None:
         super().__init__(arrive, creates_variables)
         self._data = data
         self._position = position
@@ -89,13 +101,19 @@ class EpochReplay(ReplayCallback):
     def start(self, model: Any, callback_list: Any) -> None:
         super().start(model, callback_list)
         self._knows_length = bool(callback_list.params.get("steps") or self._position.epoch_length)
-        self.undo.enter_context(REPLAY.wrap(model, evaluate=self._evaluate, get_metrics_result=_tolerate_unbuilt))
+        self.undo.enter_context(
+            REPLAY.wrap(model, evaluate=self._evaluate, get_metrics_result=_tolerate_unbuilt)
+        )
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         data = self._data
-        self.has_given_up = (data.spans_epochs or data.shares_shuffle) and time.monotonic() > self._deadline
+        self.has_given_up = (
+            data.spans_epochs or data.shares_shuffle
+        ) and time.monotonic() > self._deadline
         fills_cache = data.has_cache and epoch == self._position.first_epoch
-        self._reads_all = fills_cache or not self._knows_length or (data.spans_epochs and not self.has_given_up)
+        self._reads_all = (
+            fills_cache or not self._knows_length or (data.spans_epochs and not self.has_given_up)
+        )
 
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
         self._batch = batch
@@ -109,7 +127,11 @@ class EpochReplay(ReplayCallback):
         return self._logs
 
     def _evaluate(self, evaluate: Any, /, *args: Any, **options: Any) -> Any:
-        return evaluate(*args, **options) if self._data.shares_shuffle and not self.has_given_up else {}
+        return (
+            evaluate(*args, **options)
+            if self._data.shares_shuffle and not self.has_given_up
+            else {}
+        )
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         logs.clear()

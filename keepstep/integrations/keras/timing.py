@@ -1,8 +1,9 @@
 """Measures how long ``model.fit`` waits for its dataset.
 
-Keras fetches each batch inside its graph, where no callback can see it. So while Keras builds that graph, we put a timestamp on each side
-of the fetch, and sum the differences in a variable. The batch itself is not touched. With op determinism, TensorFlow refuses
-timestamps, so we measure nothing. From 3.16 on, Keras fetches outside its graph, and a clock is enough.
+Keras fetches each batch inside its graph, where no callback can see it. So while Keras builds that
+graph, we put a timestamp on each side of the fetch, and sum the differences in a variable. The
+batch itself is not touched. With op determinism, TensorFlow refuses timestamps, so we measure
+nothing. From 3.16 on, Keras fetches outside its graph, and a clock is enough.
 """
 
 from __future__ import annotations
@@ -43,7 +44,9 @@ class FetchTimer:
         self._deterministic = is_op_determinism_enabled
         for kind in (OwnedIterator, DistributedIterator):
             DATA_TIMING.check(Iterator=kind)
-            DATA_TIMING.wrap(kind, __next__=self._fetch, get_next=self._fetch, get_next_as_optional=self._fetch)
+            DATA_TIMING.wrap(
+                kind, __next__=self._fetch, get_next=self._fetch, get_next_as_optional=self._fetch
+            )
         with tf.device("/cpu:0"):
             # A strategy would mirror a tf.Variable.
             self._total = ResourceVariable(0.0, dtype=tf.float64, trainable=False)
@@ -55,7 +58,11 @@ class FetchTimer:
         self._armed = False  # a distributed iterator calls others
         if tf.executing_eagerly():
             return STOPWATCH.timed(DATA_WAIT, fetch)()
-        batch = self._between_timestamps(fetch) if tf.compat.v1.get_default_graph().name in GRAPHS else fetch()
+        batch = (
+            self._between_timestamps(fetch)
+            if tf.compat.v1.get_default_graph().name in GRAPHS
+            else fetch()
+        )
         self._armed = True  # TensorFlow builds a graph twice if it creates variables
         return batch
 
@@ -64,26 +71,39 @@ class FetchTimer:
             begun = tf.timestamp()
         with tf.control_dependencies([begun]):
             batch = fetch()
-        tensors = [value for value in tf.nest.flatten(batch, expand_composites=True) if isinstance(value, tf.Tensor)]
+        tensors = [
+            value
+            for value in tf.nest.flatten(batch, expand_composites=True)
+            if isinstance(value, tf.Tensor)
+        ]
         with tf.device("/cpu:0"), tf.control_dependencies(tensors):
             self._total.assign_add(tf.maximum(tf.timestamp() - begun, 0.0), read_value=False)
         return batch
 
     def batch_begins(self, model: Any) -> None:
-        self._armed, self._begun = self._total is not None and not self._deterministic(), perf_counter()
+        self._armed, self._begun = (
+            self._total is not None and not self._deterministic(),
+            perf_counter(),
+        )
         self._thread = get_ident()
         if self._armed:
             self._models.add(model)
 
     def _drop_graphs(self, enable_determinism: Callable[[], None]) -> None:
-        """Make Keras rebuild the graphs that have timestamps. The next ``fit`` may run without our callback."""
+        """Make Keras rebuild the graphs that have timestamps.
+
+        The next ``fit`` may run without our callback.
+        """
         for model in self._models:
             model.make_train_function(force=True)
         self._models.clear()
         enable_determinism()
 
     def batch_ends(self) -> None:
-        """Pass the waits on to the stopwatch. What does not fit into this step follows with the next ones."""
+        """Pass the waits on to the stopwatch.
+
+        What does not fit into this step follows with the next ones.
+        """
         self._armed, now = False, perf_counter()
         if self._total is not None and now - self._read_at >= READ_S:
             self._known = float(self._total.numpy())

@@ -1,4 +1,7 @@
-"""Resumes Lightning's callbacks for averaging and unfreezing. They change the training in ways that their ``state_dict`` leaves out."""
+"""Resumes Lightning's callbacks for averaging and unfreezing.
+
+They change the training in ways that their ``state_dict`` leaves out.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,10 @@ from keepstep.patches.lightning import UNFREEZING
 
 
 class CallbackState:
-    """Saves one callback. ``load`` runs before the model and the optimizers are restored, so it may change their values."""
+    """Saves one callback.
+
+    ``load`` runs before the model and the optimizers are restored, so it may change their values.
+    """
 
     def __init__(self, trainer: Any, callback: Any) -> None:
         self.trainer = trainer
@@ -36,8 +42,14 @@ class WeightAveragingState(CallbackState):
     """Lightning averages all buffers, also those that are in no ``state_dict``."""
 
     def _tensors(self) -> list[torch.Tensor]:
-        averages = [value for value in vars(self.callback).values() if isinstance(value, AveragedModel)]
-        return [tensor.detach() for average in averages for tensor in (*average.parameters(), *average.buffers())]
+        averages = [
+            value for value in vars(self.callback).values() if isinstance(value, AveragedModel)
+        ]
+        return [
+            tensor.detach()
+            for average in averages
+            for tensor in (*average.parameters(), *average.buffers())
+        ]
 
     def save(self) -> dict[str, Any]:
         return {"own": self.callback.state_dict(), "average": self._tensors()}
@@ -49,17 +61,26 @@ class WeightAveragingState(CallbackState):
 
 
 class StochasticAveragingState(CallbackState):
-    """The callback swaps the scheduler in one epoch. It may also add a last epoch for batch norm, which is a single step."""
+    """The callback swaps the scheduler in one epoch.
+
+    It may also add a last epoch for batch norm, which is a single step.
+    """
 
     def save(self) -> dict[str, Any]:
         own = self.callback.state_dict()
         scheduler = own["scheduler_state"]
         if scheduler:  # older versions of torch put a function there
-            own["scheduler_state"] = {name: value for name, value in scheduler.items() if not callable(value)}
+            own["scheduler_state"] = {
+                name: value for name, value in scheduler.items() if not callable(value)
+            }
         gradients = {}
         # The added epoch applies them again.
         if self.trainer.current_epoch == self.callback.swa_end + 1 < self.trainer.max_epochs:
-            gradients = {name: param.grad for name, param in self.module.named_parameters() if param.grad is not None}
+            gradients = {
+                name: param.grad
+                for name, param in self.module.named_parameters()
+                if param.grad is not None
+            }
         return {"own": own, "gradients": gradients}
 
     def load(self, state: dict[str, Any]) -> None:
@@ -71,7 +92,9 @@ class StochasticAveragingState(CallbackState):
             self._start_epoch(own["latest_update_epoch"])
         if self.trainer.current_epoch > added_epoch > 0:
             self._start_epoch(added_epoch)  # on_train_end undoes this
-            callback_class(self.callback, "StochasticWeightAveraging").on_train_epoch_end(self.callback, self.trainer)
+            callback_class(self.callback, "StochasticWeightAveraging").on_train_epoch_end(
+                self.callback, self.trainer
+            )
         for name, param in self.module.named_parameters():
             if name in state["gradients"]:
                 param.grad = state["gradients"][name].to(param.device)
@@ -92,17 +115,24 @@ class FinetuningState(CallbackState):
         # DDP never averages the gradients of layers that were frozen at first. This makes snapshots
         # keep each rank's own copy.
         for ddp in find_ddp_modules({"model": trainer.model}).values():
-            ddp.parameters_to_ignore.update(name for name, param in ddp.module.named_parameters() if not param.requires_grad)
+            ddp.parameters_to_ignore.update(
+                name for name, param in ddp.module.named_parameters() if not param.requires_grad
+            )
 
     def save(self) -> dict[str, Any]:
         names = {param: name for name, param in self.module.named_parameters()}
-        groups = [[[names[param] for param in group["params"]] for group in each.param_groups] for each in self.trainer.optimizers]
+        groups = [
+            [[names[param] for param in group["params"]] for group in each.param_groups]
+            for each in self.trainer.optimizers
+        ]
         return {"own": self.callback.state_dict(), "groups": groups}
 
     def load(self, state: dict[str, Any]) -> None:
         self.callback.load_state_dict(state["own"])
         # It adds the groups.
-        callback_class(self.callback, "BaseFinetuning").on_fit_start(self.callback, self.trainer, self.module)
+        callback_class(self.callback, "BaseFinetuning").on_fit_start(
+            self.callback, self.trainer, self.module
+        )
         params = dict(self.module.named_parameters())
         for optimizer, groups in zip(self.trainer.optimizers, state["groups"], strict=True):
             for group, names in zip(optimizer.param_groups, groups, strict=True):
@@ -122,7 +152,9 @@ _STATES = {
 
 
 def find_callback_states(trainer: Any) -> dict[str, CallbackState]:
-    """Return the states of the trainer's callbacks for averaging and unfreezing by ``state_key``, in the order in which to load them."""
+    """Return the states of the trainer's callbacks for averaging and unfreezing by ``state_key``,
+    in the order in which to load them.
+    """
     return {
         callback.state_key: kind(trainer, callback)
         for name, kind in _STATES.items()

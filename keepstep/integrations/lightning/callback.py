@@ -1,6 +1,8 @@
-"""The Lightning callback ``KeepStep``: it resumes ``Trainer.fit`` bit for bit, and ends the script when the job is stopped.
+"""The Lightning callback ``KeepStep``: it resumes ``Trainer.fit`` bit for bit, and ends the script
+when the job is stopped.
 
-A fit that it cannot snapshot trains as it would alone, and resumes from Lightning's own checkpoints.
+A fit that it cannot snapshot trains as it would alone, and resumes from Lightning's own
+checkpoints.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ except Exception as error:  # it needs far more of torch than the fallback does
 
 
 class KeepStep(*callback_bases()):  # type: ignore[misc]
-    """``Trainer(callbacks=[KeepStep()])``. ``parts`` are further objects to save, as in ``run.restore``. Does nothing outside a job."""
+    """``Trainer(callbacks=[KeepStep()])``.
+
+    ``parts`` are further objects to save, as in ``run.restore``. Does nothing outside a job.
+    """
 
     def __init__(self, **parts: Any) -> None:
         # The script may have imported Lightning's other name meanwhile.
@@ -40,12 +45,16 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
         patches = TrainerPatches(trainer)
         if self._is_scripts_own():
             return
-        self._fallback = fallback = CheckpointFit(trainer, patches, describe_lightning(module, has_callback=not is_added_callback(self)))
+        self._fallback = fallback = CheckpointFit(
+            trainer, patches, describe_lightning(module, has_callback=not is_added_callback(self))
+        )
         if fallback.refusal:
             return
         try:
             if _import_error:
-                raise Unsupported(f"KeepStep cannot load its code for snapshots: {_import_error}", _UPGRADE)
+                raise Unsupported(
+                    f"KeepStep cannot load its code for snapshots: {_import_error}", _UPGRADE
+                )
             self._fit = SnapshotFit(trainer, self._parts, patches, fallback, self._is_scripts_own)
         except Unsupported as refusal:
             fallback.take_over(refusal)

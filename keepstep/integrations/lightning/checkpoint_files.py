@@ -1,4 +1,7 @@
-"""Finds out whether Lightning can load one of its own checkpoints. It writes shards in place, so a kill may leave any of them cut off."""
+"""Finds out whether Lightning can load one of its own checkpoints.
+
+It writes shards in place, so a kill may leave any of them cut off.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,9 @@ def is_intact(path: Path, ranks: int) -> bool:
         return False
     tag = path / "latest"
     if tag.exists():  # DeepSpeed writes it last. Without ZeRO, it has no file per rank
-        return tag.stat().st_size > 0 and not 0 < len(list(path.glob("*/*_optim_states.pt"))) < ranks
+        return (
+            tag.stat().st_size > 0 and not 0 < len(list(path.glob("*/*_optim_states.pt"))) < ranks
+        )
     return (path / "meta.pt").exists() and _has_all_shards(path)
 
 

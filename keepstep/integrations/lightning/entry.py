@@ -7,7 +7,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from keepstep.integrations.trainers.auto_callback import ensure_one_callback, find_script_run, is_added_callback, step_aside_in_thread
+from keepstep.integrations.trainers.auto_callback import (
+    ensure_one_callback,
+    find_script_run,
+    is_added_callback,
+    step_aside_in_thread,
+)
 from keepstep.patches.lightning import ADD_CALLBACK
 
 _fitting: list[Any] = []  # the Lightning trainer that is inside ``fit``
@@ -23,9 +28,14 @@ def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) ->
     from keepstep.integrations.trainers.support import remove_patches
     from keepstep.rank.step_down import leave_trainer, note_termination
 
-    is_asked = any(isinstance(callback, KeepStep) and not is_added_callback(callback) for callback in trainer.callbacks)
+    is_asked = any(
+        isinstance(callback, KeepStep) and not is_added_callback(callback)
+        for callback in trainer.callbacks
+    )
     if not is_asked and step_aside_in_thread():
-        trainer.callbacks = [callback for callback in trainer.callbacks if not isinstance(callback, KeepStep)]
+        trainer.callbacks = [
+            callback for callback in trainer.callbacks if not isinstance(callback, KeepStep)
+        ]
         return fit(trainer, *args, **options)
     if _fitting:  # a fit inside another one is part of that one's step
         return fit(trainer, *args, **options)
@@ -42,5 +52,9 @@ def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) ->
     leave_trainer()
     if find_script_run() is None:
         remove_patches(trainer)
-        trainer.callbacks = [callback for callback in trainer.callbacks if not (type(callback) is KeepStep and is_added_callback(callback))]
+        trainer.callbacks = [
+            callback
+            for callback in trainer.callbacks
+            if not (type(callback) is KeepStep and is_added_callback(callback))
+        ]
     return result

@@ -1,6 +1,8 @@
-"""Resumes a fit that KeepStep cannot snapshot from the newest checkpoint that Lightning wrote for it.
+"""Resumes a fit that KeepStep cannot snapshot from the newest checkpoint that Lightning wrote for
+it.
 
-A folder may hold the checkpoints of other runs, and loggers and Hydra choose a new one at each start. So we record what each fit writes.
+A folder may hold the checkpoints of other runs, and loggers and Hydra choose a new one at each
+start. So we record what each fit writes.
 """
 
 from __future__ import annotations
@@ -20,7 +22,11 @@ from fsspec.core import url_to_fs
 from keepstep.integrations.lightning.checkpoint_files import is_intact
 from keepstep.integrations.lightning.import_names import FINDERS, callback_class
 from keepstep.integrations.trackers.identity import is_restart
-from keepstep.integrations.trackers.lightning_csv import LogPositions, read_log_positions, rewind_logs
+from keepstep.integrations.trackers.lightning_csv import (
+    LogPositions,
+    read_log_positions,
+    rewind_logs,
+)
 from keepstep.integrations.trainers.fallback import StepDownHandler, note_own_resume
 from keepstep.integrations.trainers.support import TrainerPatches, Unsupported
 from keepstep.patches.lightning import OWN_RESUME, SEARCH
@@ -42,9 +48,14 @@ class WrittenCheckpoint:
 
 
 class CheckpointFit:
-    """The fallback for one call of ``fit``. All ranks must create it together. It takes over at once if it did so before the restart."""
+    """The fallback for one call of ``fit``.
 
-    def __init__(self, trainer: Any, patches: TrainerPatches, hyperparameters: HyperparameterHashes) -> None:
+    All ranks must create it together. It takes over at once if it did so before the restart.
+    """
+
+    def __init__(
+        self, trainer: Any, patches: TrainerPatches, hyperparameters: HyperparameterHashes
+    ) -> None:
         self.refusal: Unsupported | None = None  # None until it takes over
         self.step_down = StepDownHandler(hyperparameters)
         self._trainer, self._patches, self._key = trainer, patches, self.step_down.key
@@ -71,9 +82,16 @@ class CheckpointFit:
             self._resumed = newest
             self._obstacle = None
             note_own_resume()
-            self._patches.wrap(OWN_RESUME, self._trainer._checkpoint_connector, resume_start=partial(self._read_checkpoint, newest))
+            self._patches.wrap(
+                OWN_RESUME,
+                self._trainer._checkpoint_connector,
+                resume_start=partial(self._read_checkpoint, newest),
+            )
         elif written:
-            self._obstacle = f"Not all ranks can read its checkpoint {written[-1].path}", "Keep checkpoints on a shared file system"
+            self._obstacle = (
+                f"Not all ranks can read its checkpoint {written[-1].path}",
+                "Keep checkpoints on a shared file system",
+            )
         self.announce()
 
     def take_over(self, refusal: Unsupported) -> None:
@@ -87,23 +105,39 @@ class CheckpointFit:
         try:
             OWN_RESUME.check(Trainer=self._trainer)
         except PatchMismatch as mismatch:
-            self._obstacle = f"KeepStep cannot pass it a checkpoint either: {mismatch}", refusal.remedy
+            self._obstacle = (
+                f"KeepStep cannot pass it a checkpoint either: {mismatch}",
+                refusal.remedy,
+            )
             return
         if not any(map(_saves_training, self._trainer.checkpoint_callbacks)):
-            self._obstacle = "The trainer saves no checkpoint to resume from", "Add a ModelCheckpoint without save_weights_only"
-        self._patches.wrap(OWN_RESUME, self._trainer.strategy, save_checkpoint=self._write_checkpoint)
+            self._obstacle = (
+                "The trainer saves no checkpoint to resume from",
+                "Add a ModelCheckpoint without save_weights_only",
+            )
+        self._patches.wrap(
+            OWN_RESUME, self._trainer.strategy, save_checkpoint=self._write_checkpoint
+        )
         _watch_later_writes(self._trainer.__class__)
 
     def announce(self) -> None:
-        """Lower the job's protection if the fallback has taken over, and record checkpoints from now on."""
+        """Lower the job's protection if the fallback has taken over, and record checkpoints from
+        now on.
+        """
         if self._is_announced or self.refusal is None:
             return
         self._is_announced = True
         if self._obstacle:
             obstacle, remedy = self._obstacle
-            self.step_down.announce(ProtectionReport(ProtectionLevel.NONE, f"{self.refusal.reason}. {obstacle}", remedy))
+            self.step_down.announce(
+                ProtectionReport(ProtectionLevel.NONE, f"{self.refusal.reason}. {obstacle}", remedy)
+            )
         else:
-            self.step_down.announce(ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, self.refusal.reason, self.refusal.remedy))
+            self.step_down.announce(
+                ProtectionReport(
+                    ProtectionLevel.OWN_CHECKPOINTS, self.refusal.reason, self.refusal.remedy
+                )
+            )
 
     def _search(self, search: Any, *args: Any) -> None:
         counting = sys.modules.get("keepstep.frameworks.pytorch.monitoring.step_counter")
@@ -115,7 +149,10 @@ class CheckpointFit:
             self._trainer._checkpoint_connector.restore(self._resumed.path)
 
     def note_logs(self) -> None:
-        """Call it between batches. Lightning logs a step or an epoch only after it has written its checkpoint."""
+        """Call it between batches.
+
+        Lightning logs a step or an epoch only after it has written its checkpoint.
+        """
         for checkpoint in self._recent:
             checkpoint.logs = read_log_positions(self._trainer)
             _record(checkpoint)
@@ -125,11 +162,15 @@ class CheckpointFit:
         """Return the newest checkpoint that all ranks can load."""
         trainer = self._trainer
         for checkpoint in reversed(written):
-            if trainer.strategy.reduce_boolean_decision(_is_loadable(checkpoint.path, trainer.world_size)):
+            if trainer.strategy.reduce_boolean_decision(
+                _is_loadable(checkpoint.path, trainer.world_size)
+            ):
                 return checkpoint
         return None
 
-    def _read_checkpoint(self, checkpoint: WrittenCheckpoint, read: Any, path: Any = None, *args: Any, **options: Any) -> None:
+    def _read_checkpoint(
+        self, checkpoint: WrittenCheckpoint, read: Any, path: Any = None, *args: Any, **options: Any
+    ) -> None:
         self._reads += 1
         if self._reads > 1:  # only the first one is the fit's ckpt_path
             read(path, *args, **options)
@@ -143,15 +184,33 @@ class CheckpointFit:
         trusted = {"weights_only": False} if "weights_only" in signature(read).parameters else {}
         read(checkpoint.path, **trusted)
 
-    def _write_checkpoint(self, write: Any, checkpoint: dict[str, Any], filepath: Any, *args: Any, **options: Any) -> None:
+    def _write_checkpoint(
+        self, write: Any, checkpoint: dict[str, Any], filepath: Any, *args: Any, **options: Any
+    ) -> None:
         trainer = self._trainer
-        is_resumable = "optimizer_states" in checkpoint and trainer.state.fn == "fit" and not trainer.state.finished
+        is_resumable = (
+            "optimizer_states" in checkpoint
+            and trainer.state.fn == "fit"
+            and not trainer.state.finished
+        )
         write(checkpoint, filepath, *args, **options)
         if self.refusal and self._is_announced and trainer.is_global_zero:
             path = _resolve_path(filepath)
-            folders = {each.state_key: str(each.dirpath) for each in trainer.checkpoint_callbacks if getattr(each, "dirpath", None)}
+            folders = {
+                each.state_key: str(each.dirpath)
+                for each in trainer.checkpoint_callbacks
+                if getattr(each, "dirpath", None)
+            }
             refusal = self.refusal.reason, self.refusal.remedy
-            self._recent.append(WrittenCheckpoint(path, self._key if is_resumable else "", folders, read_log_positions(trainer), refusal))
+            self._recent.append(
+                WrittenCheckpoint(
+                    path,
+                    self._key if is_resumable else "",
+                    folders,
+                    read_log_positions(trainer),
+                    refusal,
+                )
+            )
             _record(self._recent[-1])
 
 
@@ -162,7 +221,11 @@ def _watch_later_writes(trainer_class: type) -> None:
     def save_checkpoint(save: Any, trainer: Any, filepath: Any, *args: Any, **options: Any) -> Any:
         result = save(trainer, filepath, *args, **options)
         if trainer.state.finished and trainer.is_global_zero:
-            _record(WrittenCheckpoint(_resolve_path(filepath), "", {}, read_log_positions(trainer), ("", "")))
+            _record(
+                WrittenCheckpoint(
+                    _resolve_path(filepath), "", {}, read_log_positions(trainer), ("", "")
+                )
+            )
         return result
 
     OWN_RESUME.wrap(trainer_class, save_checkpoint=save_checkpoint)
@@ -185,7 +248,10 @@ def _is_loadable(path: str, ranks: int) -> bool:
 
 
 def _journal_path() -> Path:
-    return Path(os.environ.get("KEEPSTEP_CHECKPOINT_DIR", ""), f".lightning-{os.environ.get('KEEPSTEP_RANK', 0)}.json")
+    return Path(
+        os.environ.get("KEEPSTEP_CHECKPOINT_DIR", ""),
+        f".lightning-{os.environ.get('KEEPSTEP_RANK', 0)}.json",
+    )
 
 
 def _read_journal() -> list[WrittenCheckpoint]:
@@ -203,7 +269,18 @@ def _record(checkpoint: WrittenCheckpoint) -> None:
     try:
         with NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).journal_lock().open("w") as lock:
             fcntl.lockf(lock, fcntl.LOCK_EX)
-            kept = [each for each in _read_journal() if each.path != checkpoint.path and ("://" in each.path or os.path.exists(each.path))]
-            write_atomically(journal, json.dumps([asdict(each) for each in (*kept, checkpoint)]).encode())
+            kept = [
+                each
+                for each in _read_journal()
+                if each.path != checkpoint.path
+                and ("://" in each.path or os.path.exists(each.path))
+            ]
+            write_atomically(
+                journal, json.dumps([asdict(each) for each in (*kept, checkpoint)]).encode()
+            )
     except OSError as error:
-        print(f"keepstep: A restart will not find {checkpoint.path}, because KeepStep cannot write {journal}: {error}", file=sys.stderr)
+        print(
+            f"keepstep: A restart will not find {checkpoint.path}, "
+            f"because KeepStep cannot write {journal}: {error}",
+            file=sys.stderr,
+        )

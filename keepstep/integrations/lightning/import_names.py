@@ -1,4 +1,7 @@
-"""Lightning comes under two import names. Each has its own classes, and they may differ in version."""
+"""Lightning comes under two import names.
+
+Each has its own classes, and they may differ in version.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ FINDERS = ("LearningRateFinder", "BatchSizeFinder")
 
 
 def callback_bases() -> tuple[type, ...]:
-    """Return the class ``Callback`` of each imported package. If there is none yet, import those that work."""
+    """Return the class ``Callback`` of each imported package.
+
+    If there is none yet, import those that work.
+    """
     bases = []
     errors = []
     for name in [name for name in PACKAGES if sys.modules.get(name)] or PACKAGES:
@@ -27,11 +33,16 @@ def callback_bases() -> tuple[type, ...]:
 
 
 def describe_mismatch(trainer: Any, mismatch: Exception) -> str:
-    """Return the text of a PatchMismatch with the trainer's own package and version. The patch knows only the name "lightning"."""
+    """Return the text of a PatchMismatch with the trainer's own package and version.
+
+    The patch knows only the name "lightning".
+    """
     package = sys.modules.get("pytorch_lightning")
     if package is None or not isinstance(trainer, package.Trainer):
         return str(mismatch)
-    return re.sub(r"^lightning .*?(?= has no )", f"pytorch_lightning {package.__version__}", str(mismatch))
+    return re.sub(
+        r"^lightning .*?(?= has no )", f"pytorch_lightning {package.__version__}", str(mismatch)
+    )
 
 
 def callback_class(callback: Any, name: str) -> Any:

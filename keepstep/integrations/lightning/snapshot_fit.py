@@ -24,11 +24,23 @@ from keepstep.integrations.lightning.import_names import FINDERS, callback_class
 from keepstep.integrations.trackers.lightning_csv import read_log_positions, rewind_logs
 from keepstep.integrations.trainers.hyperparameters import add_lightning_setup
 from keepstep.integrations.trainers.support import TrainerPatches, Unsupported
-from keepstep.integrations.trainers.training import ModuleModes, TrainerStage, expect_training, replaces_checkpoint
+from keepstep.integrations.trainers.training import (
+    ModuleModes,
+    TrainerStage,
+    expect_training,
+    replaces_checkpoint,
+)
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.lightning import FIT_LOOP
 from keepstep.reasons import EventReason
-from keepstep.state.model_files import GONE, SOURCES, FolderRelocation, copy_named_file, current_folders, describe_loss
+from keepstep.state.model_files import (
+    GONE,
+    SOURCES,
+    FolderRelocation,
+    copy_named_file,
+    current_folders,
+    describe_loss,
+)
 from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import is_torch_tensor
 
@@ -37,30 +49,49 @@ _MODEL_PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")
 
 
 def _confine_checkpoint(callback: Any, name: str) -> str:
-    """Return the path of a checkpoint in the folder of a ModelCheckpoint, whatever ``name`` is. Lightning loads and deletes that file."""
+    """Return the path of a checkpoint in the folder of a ModelCheckpoint, whatever ``name`` is.
+
+    Lightning loads and deletes that file.
+    """
     # fsspec would read a chain of URLs.
     inside = os.path.normpath(f"/{name}").lstrip("/").replace("::", "_")
-    return f"{callback.dirpath}/{inside.removesuffix(callback.FILE_EXTENSION)}{callback.FILE_EXTENSION}"
+    extension = callback.FILE_EXTENSION
+    return f"{callback.dirpath}/{inside.removesuffix(extension)}{extension}"
 
 
 class SnapshotFit(TrainerStage):
-    """Follows Lightning's loops, and hands them batches in place of their data fetcher. Raises Unsupported and PatchMismatch.
+    """Follows Lightning's loops, and hands them batches in place of their data fetcher.
 
-    ``fallback`` takes over if the first snapshot fails. If ``is_scripts_own()`` when training begins, neither does anything."""
+    Raises Unsupported and PatchMismatch.
+
+    ``fallback`` takes over if the first snapshot fails. If ``is_scripts_own()`` when training
+    begins, neither does anything.
+    """
 
     def __init__(
-        self, trainer: Any, parts: dict[str, Any], patches: TrainerPatches, fallback: CheckpointFit, is_scripts_own: Callable[[], bool]
+        self,
+        trainer: Any,
+        parts: dict[str, Any],
+        patches: TrainerPatches,
+        fallback: CheckpointFit,
+        is_scripts_own: Callable[[], bool],
     ) -> None:
-        FIT_LOOP.check(Trainer=trainer, fit_loop=trainer.fit_loop, epoch_loop=trainer.fit_loop.epoch_loop)
+        FIT_LOOP.check(
+            Trainer=trainer, fit_loop=trainer.fit_loop, epoch_loop=trainer.fit_loop.epoch_loop
+        )
         WORKER_SEEDS.check(DataLoader=DataLoader)
         self.trainer = trainer
         self.loop = trainer.fit_loop
         self.epoch_loop = trainer.fit_loop.epoch_loop
         module = trainer.lightning_module
         unsupported = {name: self._has_callback(name) for name in FINDERS}
-        unsupported["training_step(dataloader_iter)"] = "dataloader_iter" in signature(module.training_step).parameters
+        unsupported["training_step(dataloader_iter)"] = (
+            "dataloader_iter" in signature(module.training_step).parameters
+        )
         remedy = "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'"
-        super().__init__(trainer.world_size, remedy, unsupported, None if parts else fallback.step_down)
+        super().__init__(
+            trainer.world_size, remedy, unsupported, None if parts else fallback.step_down
+        )
         self._parts = parts
         self._patches = patches
         self._fallback = fallback
@@ -79,20 +110,37 @@ class SnapshotFit(TrainerStage):
         self._start_epoch = self.loop.on_advance_start  # without our wrapper
         self._wrap_loops()
         if trainer.reload_dataloaders_every_n_epochs:
-            self.warn("the loaders of reload_dataloaders_every_n_epochs", "Build them from the number of the epoch alone")
+            self.warn(
+                "the loaders of reload_dataloaders_every_n_epochs",
+                "Build them from the number of the epoch alone",
+            )
 
     def _wrap_loops(self) -> None:
         trainer = self.trainer
         wrap = partial(self._patches.wrap, FIT_LOOP)
         wrap(self.loop, run=self._run, setup_data=self._setup_data, on_run_start=self._begin)
-        wrap(self.loop, on_advance_start=self._call_epoch_hooks, on_advance_end=self._end_epoch, on_run_end=self._end)
-        wrap(self.epoch_loop, reset=self._unless_midway, on_run_start=self._begin_epoch, advance=self._advance)
+        wrap(
+            self.loop,
+            on_advance_start=self._call_epoch_hooks,
+            on_advance_end=self._end_epoch,
+            on_run_end=self._end,
+        )
+        wrap(
+            self.epoch_loop,
+            reset=self._unless_midway,
+            on_run_start=self._begin_epoch,
+            advance=self._advance,
+        )
         # They would stop the ranks at different steps.
         wrap(trainer._signal_connector, register_signal_handlers=lambda _: None)
         wrap(self.epoch_loop.val_loop, run=self.validate)
         for loop in (trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
             wrap(loop, run=partial(self.in_phase, "eval"))
-        wrap(trainer, save_checkpoint=partial(self.in_phase, "save"), _run_sanity_check=self.validate_first)
+        wrap(
+            trainer,
+            save_checkpoint=partial(self.in_phase, "save"),
+            _run_sanity_check=self.validate_first,
+        )
         wrap(trainer._checkpoint_connector, resume_start=self._read_checkpoint)
         if self._has_callback("StochasticWeightAveraging"):
             wrap(trainer.strategy, setup=self._note_schedulers)
@@ -102,27 +150,43 @@ class SnapshotFit(TrainerStage):
 
     def owners(self) -> list[Any]:
         trainer = self.trainer
-        return [owner for owner in (trainer.lightning_module, trainer.datamodule, trainer, *trainer.callbacks) if owner is not None]
+        return [
+            owner
+            for owner in (trainer.lightning_module, trainer.datamodule, trainer, *trainer.callbacks)
+            if owner is not None
+        ]
 
     def _read_checkpoint(self, read: Any, path: Any = None, *args: Any, **options: Any) -> None:
         may_skip = path and self.trainer.state.fn == "fit" and self._can_skip(Path(path).resolve())
         self._has_checkpoint = bool(path)
-        read(None if may_skip and replaces_checkpoint(path, self._hyperparameters) else path, *args, **options)
+        read(
+            None if may_skip and replaces_checkpoint(path, self._hyperparameters) else path,
+            *args,
+            **options,
+        )
 
     def _can_skip(self, path: Path) -> bool:
-        """Whether the job may have written this checkpoint itself, and the script's hooks get nothing from it."""
+        """Whether the job may have written this checkpoint itself, and the script's hooks get
+        nothing from it.
+        """
         trainer = self.trainer
         folders = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
         # It has the versions from before the restart.
         folders += [logger.root_dir for logger in trainer.loggers]
-        hooks = [owner.on_load_checkpoint for owner in (trainer.lightning_module, *trainer.callbacks)]
+        hooks = [
+            owner.on_load_checkpoint for owner in (trainer.lightning_module, *trainer.callbacks)
+        ]
         hooks += [trainer.datamodule.load_state_dict] if trainer.datamodule is not None else []
-        is_read = not all(hook.__module__.startswith(("lightning.", "pytorch_lightning.")) for hook in hooks)
+        is_read = not all(
+            hook.__module__.startswith(("lightning.", "pytorch_lightning.")) for hook in hooks
+        )
         is_own = any(path.is_relative_to(Path(folder).resolve()) for folder in folders if folder)
         return is_own and not (is_read and is_intact(path, trainer.world_size))
 
     def _note_schedulers(self, setup: Any, trainer: Any) -> None:
-        """StochasticWeightAveraging drops them if it loads a checkpoint, but each start needs the same parts."""
+        """StochasticWeightAveraging drops them if it loads a checkpoint, but each start needs the
+        same parts.
+        """
         setup(trainer)
         self._configured = list(trainer.lr_scheduler_configs)
 
@@ -134,12 +198,22 @@ class SnapshotFit(TrainerStage):
         trainer = self.trainer
         found = {"model": trainer.model, "datamodule": trainer.datamodule}
         found |= {f"optimizer{i}": optimizer for i, optimizer in enumerate(trainer.optimizers)}
-        found |= {f"scheduler{i}": config.scheduler for i, config in enumerate(trainer.lr_scheduler_configs or self._configured)}
-        found |= {"scaler": getattr(trainer.precision_plugin, "scaler", None), "module_modes": ModuleModes(trainer.lightning_module)}
+        found |= {
+            f"scheduler{i}": config.scheduler
+            for i, config in enumerate(trainer.lr_scheduler_configs or self._configured)
+        }
+        found |= {
+            "scaler": getattr(trainer.precision_plugin, "scaler", None),
+            "module_modes": ModuleModes(trainer.lightning_module),
+        }
         return {name: part for name, part in found.items() if part is not None}
 
     def _setup_data(self, setup_data: Any) -> None:
-        """Keep Lightning from starting the loaders, which it does right after it loads their states. We start them with each epoch."""
+        """Keep Lightning from starting the loaders, which it does right after it loads their
+        states.
+
+        We start them with each epoch.
+        """
 
         def load_states(load: Any) -> None:
             stack.enter_context(suppress_loaders())
@@ -157,7 +231,10 @@ class SnapshotFit(TrainerStage):
         trainer = self.trainer
         found = self._find_parts()
         if trainer.datamodule is not None and trainer.datamodule.state_dict():
-            self.warn("what loaders copy from the data module's state", "They are built before it is restored. Use a fixed seed for them")
+            self.warn(
+                "what loaders copy from the data module's state",
+                "They are built before it is restored. Use a fixed seed for them",
+            )
         self.track_attributes(found | self._parts)
         self._callback_states = find_callback_states(trainer)
         self._is_saving = True
@@ -166,7 +243,9 @@ class SnapshotFit(TrainerStage):
             expect_training(add_lightning_setup(self._hyperparameters, trainer))
         self.restore(self._save, self._load, **found, **self._parts)
         if self._is_saving:
-            positions = self.run._session.stage.attach("csv_logs", partial(read_log_positions, trainer))
+            positions = self.run._session.stage.attach(
+                "csv_logs", partial(read_log_positions, trainer)
+            )
             if positions and not SOURCES.is_foreign:
                 rewind_logs(trainer, positions)
 
@@ -191,11 +270,22 @@ class SnapshotFit(TrainerStage):
         session.snapshots.background.before_change()  # averaging may replace the weights
         forms = list(map(optimizer_structure, trainer.optimizers))
         call()
-        if self._has_callback("BaseFinetuning") and forms != list(map(optimizer_structure, trainer.optimizers)):
+        if self._has_callback("BaseFinetuning") and forms != list(
+            map(optimizer_structure, trainer.optimizers)
+        ):
             session.stage.accept_changes()
-        schedulers = [] if self._has_callback("StochasticWeightAveraging") else [each.scheduler for each in trainer.lr_scheduler_configs]
-        if not set(map(id, (*trainer.optimizers, *schedulers))) <= set(map(id, session.stage.parts.values())):
-            self.warn("the optimizer or scheduler that a callback has put in", "Create it in configure_optimizers")
+        schedulers = (
+            []
+            if self._has_callback("StochasticWeightAveraging")
+            else [each.scheduler for each in trainer.lr_scheduler_configs]
+        )
+        if not set(map(id, (*trainer.optimizers, *schedulers))) <= set(
+            map(id, session.stage.parts.values())
+        ):
+            self.warn(
+                "the optimizer or scheduler that a callback has put in",
+                "Create it in configure_optimizers",
+            )
 
     def _unless_midway(self, method: Any) -> None:
         if not self._midway:
@@ -204,7 +294,9 @@ class SnapshotFit(TrainerStage):
     def _begin_epoch(self, _: Any, fetcher: Any) -> None:
         self._midway = False
         self._fetcher = fetcher
-        self._batches = self.data.batches(fetcher, fetcher.combined_loader.flattened, self.trainer.current_epoch)
+        self._batches = self.data.batches(
+            fetcher, fetcher.combined_loader.flattened, self.trainer.current_epoch
+        )
 
     def _advance(self, advance: Any, fetcher: Any) -> None:
         self.finish_step()
@@ -212,7 +304,10 @@ class SnapshotFit(TrainerStage):
 
     def __next__(self) -> Any:
         batch = next(self._batches)
-        self.done = self._fetcher.done or self.epoch_loop.batch_progress.current.ready + 1 >= self.loop.max_batches
+        self.done = (
+            self._fetcher.done
+            or self.epoch_loop.batch_progress.current.ready + 1 >= self.loop.max_batches
+        )
         return batch
 
     def end_batch(self, outputs: Any) -> None:
@@ -223,8 +318,12 @@ class SnapshotFit(TrainerStage):
         if is_engine(trainer.model):  # DeepSpeed's windows go on across the end of an epoch
             self.updated = not has_open_window(trainer.model)
         else:
-            ends_window = progress.is_last_batch and not trainer.strategy.handles_gradient_accumulation
-            self.updated = ends_window or progress.current.ready % trainer.accumulate_grad_batches == 0
+            ends_window = (
+                progress.is_last_batch and not trainer.strategy.handles_gradient_accumulation
+            )
+            self.updated = (
+                ends_window or progress.current.ready % trainer.accumulate_grad_batches == 0
+            )
         # The whole epoch is one step, as at the end of averaging.
         if trainer.accumulate_grad_batches >= self.loop.max_batches:
             PROGRESS.show()
@@ -254,22 +353,34 @@ class SnapshotFit(TrainerStage):
             "location": current_folders(),
             "metrics": dict(self.trainer.callback_metrics),
             # We save torchmetrics.
-            "averaged": [result.meta.name for result in logged if result.meta.on_epoch and result.is_tensor],
+            "averaged": [
+                result.meta.name for result in logged if result.meta.on_epoch and result.is_tensor
+            ],
         }
 
     def _save_callbacks(self) -> dict[str, Any]:
-        states = {callback.state_key: state for callback in self._plain_callbacks() if (state := callback.state_dict())}
+        states = {
+            callback.state_key: state
+            for callback in self._plain_callbacks()
+            if (state := callback.state_dict())
+        }
         return states | {key: state.save() for key, state in self._callback_states.items()}
 
     def _plain_callbacks(self) -> list[Any]:
-        return [callback for callback in self.trainer.callbacks if callback.state_key not in self._callback_states]
+        return [
+            callback
+            for callback in self.trainer.callbacks
+            if callback.state_key not in self._callback_states
+        ]
 
     def _load(self, state: dict[str, Any]) -> None:
         trainer = self.trainer
         self.loop.epoch_progress.load_state_dict(state["epochs"])
         self.epoch_loop.load_state_dict(state["batches"])
         for name, value in state["metrics"].items():  # Lightning keeps them on the device
-            trainer.callback_metrics[name] = value.to(trainer.strategy.root_device) if is_torch_tensor(value) else value
+            trainer.callback_metrics[name] = (
+                value.to(trainer.strategy.root_device) if is_torch_tensor(value) else value
+            )
         self._load_restart_rules(state)
         if not trainer.lr_scheduler_configs:
             trainer.lr_scheduler_configs.extend(self._configured)
@@ -282,12 +393,20 @@ class SnapshotFit(TrainerStage):
         for callback in self._plain_callbacks():
             saved = state["callbacks"].get(callback.state_key)
             if saved:
-                if callback in trainer.checkpoint_callbacks and getattr(callback, "dirpath", None) and "best_model_path" in saved:
-                    saved = self._find_checkpoints(callback, saved, FolderRelocation(state["location"]))
+                if (
+                    callback in trainer.checkpoint_callbacks
+                    and getattr(callback, "dirpath", None)
+                    and "best_model_path" in saved
+                ):
+                    saved = self._find_checkpoints(
+                        callback, saved, FolderRelocation(state["location"])
+                    )
                 callback.load_state_dict(saved)
 
     def _load_restart_rules(self, state: dict[str, Any]) -> None:
-        """Turn off Lightning's own rules for resuming, except those that applied to the interrupted epoch."""
+        """Turn off Lightning's own rules for resuming, except those that applied to the interrupted
+        epoch.
+        """
         self.loop.on_iteration_done()
         if state["midway"]:
             was_restarting, self.loop._restart_stage = state["restarting"]
@@ -305,10 +424,18 @@ class SnapshotFit(TrainerStage):
         self.loop.epoch_progress.load_state_dict(state["epochs"])
         names = ", ".join(state["averaged"])
         if names:
-            self.warn(f"this epoch's average of {names}", "This matters only if a scheduler or a callback monitors it")
+            self.warn(
+                f"this epoch's average of {names}",
+                "This matters only if a scheduler or a callback monitors it",
+            )
 
-    def _find_checkpoints(self, callback: Any, saved: dict[str, Any], move: FolderRelocation) -> dict[str, Any]:
-        """Return the state of a ModelCheckpoint for its present folder. Lightning would forget the best model if that is a new one."""
+    def _find_checkpoints(
+        self, callback: Any, saved: dict[str, Any], move: FolderRelocation
+    ) -> dict[str, Any]:
+        """Return the state of a ModelCheckpoint for its present folder.
+
+        Lightning would forget the best model if that is a new one.
+        """
         old = str(saved.get("dirpath"))
         is_same_folder = not SOURCES.is_foreign and not move and os.path.isdir(old)
         # Other nodes may not see rank 0's folder.
@@ -329,16 +456,26 @@ class SnapshotFit(TrainerStage):
                 self._lost[new] = callback
             return new
 
-        best = {relocated(path, True): score for path, score in saved.get("best_k_models", {}).items()}
+        best = {
+            relocated(path, True): score for path, score in saved.get("best_k_models", {}).items()
+        }
         found = {key: relocated(value, key in _MODEL_PATHS) for key, value in saved.items()}
         found |= {"dirpath": callback.dirpath, "best_k_models": best}
         # If others have replaced it, the steps that are about to be repeated will write those
         # again.
-        if found.get("best_model_path") in self._lost and not (SOURCES.allows(old) and os.path.isdir(old) and os.listdir(old)):
-            self.run._session.warn(EventReason.STATE_NOT_SAVED, found["best_model_path"], describe_loss(saved["best_model_path"]))
+        if found.get("best_model_path") in self._lost and not (
+            SOURCES.allows(old) and os.path.isdir(old) and os.listdir(old)
+        ):
+            self.run._session.warn(
+                EventReason.STATE_NOT_SAVED,
+                found["best_model_path"],
+                describe_loss(saved["best_model_path"]),
+            )
         return found
 
     def _warn_if_best_is_gone(self) -> None:
         for path, callback in self._lost.items():
-            if path in (callback.best_model_path, *callback.best_k_models) and not os.path.exists(path):
+            if path in (callback.best_model_path, *callback.best_k_models) and not os.path.exists(
+                path
+            ):
                 self.run._session.warn(EventReason.STATE_NOT_SAVED, path, GONE.format(path=path))

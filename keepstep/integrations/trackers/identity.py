@@ -1,7 +1,7 @@
-"""Gives each run that a script opens a key that is the same after a restart, on any node. Nothing is stored.
+"""Gives each run that a script opens a key that is the same after a restart, on any node.
 
-Order alone is not enough, because scripts skip finished work. So a run is known by its job, rank, command and name. Order only decides
-between equal ones.
+Nothing is stored. Order alone is not enough, because scripts skip finished work. So a run is known
+by its job, rank, command and name. Order only decides between equal ones.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ _MONTHS = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
 _CLOCK = r"(?:[-_T ]+\d\d(?:[-_:]?\d\d){1,2})?"
 _TIME_OR_ID = re.compile(
     rf"""[0-9a-f]{{8}}-[0-9a-f-]{{27}}
-    | (?<![\d.])(?: 20\d\d[-_/]?[01]\d[-_/]?[0-3]\d{_CLOCK} | [12]\d{{9}} | \d\d(?:[-_:]\d\d){{2,}} | \d\d:\d\d )(?!\d)
+    | (?<![\d.])(?: 20\d\d[-_/]?[01]\d[-_/]?[0-3]\d{_CLOCK} | [12]\d{{9}}
+                  | \d\d(?:[-_:]\d\d){{2,}} | \d\d:\d\d )(?!\d)
     | (?:{_MONTHS})[-_ ]?\d[-_:\d]*
     | (?<![^\W_])(?<!\d\.)(?: [0-9a-f]{{8,}} | (?=\d*[a-f])[0-9a-f]{{6,7}} )(?![^\W_])""",
     re.VERBOSE,
@@ -35,18 +36,29 @@ def stable_name(name: str, host: str) -> str:
 
 
 def next_run_key(*names: object) -> str | None:
-    """Return the key of the run that is being opened. Return None outside a job, and in the workers of a pool: they have no order."""
+    """Return the key of the run that is being opened.
+
+    Return None outside a job, and in the workers of a pool: they have no order.
+    """
     job = os.environ.get("KEEPSTEP_JOB_ID")
     processes = sys.modules.get("multiprocessing")
     if not job or (processes and processes.parent_process()):
         return None
     # They move with the job.
-    folders = "|".join([rf"/\S*{re.escape(job)}[^/]*", *map(re.escape, filter(None, [os.environ.get("TMPDIR")]))])
-    words = [stable_name(re.sub(folders, "", str(word)), socket.gethostname()) for word in (*stable_words(read_arguments()), *names)]
+    folders = "|".join(
+        [rf"/\S*{re.escape(job)}[^/]*", *map(re.escape, filter(None, [os.environ.get("TMPDIR")]))]
+    )
+    words = [
+        stable_name(re.sub(folders, "", str(word)), socket.gethostname())
+        for word in (*stable_words(read_arguments()), *names)
+    ]
     text = repr([os.environ.get("KEEPSTEP_RANK"), *words])
     _opened[text] += 1
     return f"{job}-{hashlib.sha256(f'{text}{_opened[text]}'.encode()).hexdigest()[:8]}"
 
 
 def is_restart() -> bool:
-    return int(os.environ.get("KEEPSTEP_GENERATION") or 0) > 0 or int(os.environ.get("KEEPSTEP_ATTEMPT") or 0) > 1
+    return (
+        int(os.environ.get("KEEPSTEP_GENERATION") or 0) > 0
+        or int(os.environ.get("KEEPSTEP_ATTEMPT") or 0) > 1
+    )

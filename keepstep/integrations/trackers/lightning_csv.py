@@ -1,4 +1,5 @@
-"""Gives Lightning's CSVLogger its rows back after a restart, up to the step that training resumes from.
+"""Gives Lightning's CSVLogger its rows back after a restart, up to the step that training resumes
+from.
 
 A new logger deletes the file in its folder before we know that step. So we keep a backup beside it.
 """
@@ -33,7 +34,9 @@ def read_log_positions(trainer: Any) -> LogPositions:
 
 
 def rewind_logs(trainer: Any, positions: LogPositions) -> None:
-    """Fill the trainer's files with the rows up to ``positions``, which may be in the folder of an earlier start."""
+    """Fill the trainer's files with the rows up to ``positions``, which may be in the folder of an
+    earlier start.
+    """
     for writer, (path, count) in zip(_writers(trainer), positions, strict=False):
         CSV_HISTORY.attempt(_rewind, writer, path, count)
 
@@ -53,7 +56,9 @@ def _count_row(log: Any, writer: Any, *args: Any, **options: Any) -> None:
 
 
 def _writers(trainer: Any) -> list[Any]:
-    writers = [logger.experiment for logger in trainer.loggers if isinstance_by_name(logger, *_LOGGERS)]
+    writers = [
+        logger.experiment for logger in trainer.loggers if isinstance_by_name(logger, *_LOGGERS)
+    ]
     return [writer for writer in writers if writer in _row_counts]  # only rank 0 has real ones
 
 
@@ -67,7 +72,11 @@ def _position(writer: Any) -> tuple[str, int]:
 def _rewind(writer: Any, source: str, count: int) -> None:
     rows = _read_history(source)[:count]
     if len(rows) < count:
-        print(f"keepstep: {source} has lost {count - len(rows)} of its {count} rows. Keep it on a shared file system", flush=True)
+        print(
+            f"keepstep: {source} has lost {count - len(rows)} of its {count} rows. "
+            "Keep it on a shared file system",
+            flush=True,
+        )
     files, path = url_to_fs(writer.metrics_file_path)
     if files.isfile(path):
         files.rm_file(path)
@@ -101,4 +110,7 @@ def _read_rows(url: str) -> CsvRows:
         return []
     with files.open(path, "r", newline="") as file:
         whole_lines = file.read().rpartition("\n")[0]
-    return [{name: value for name, value in row.items() if name and value} for row in csv.DictReader(io.StringIO(whole_lines))]
+    return [
+        {name: value for name, value in row.items() if name and value}
+        for row in csv.DictReader(io.StringIO(whole_lines))
+    ]

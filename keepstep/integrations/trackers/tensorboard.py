@@ -1,4 +1,7 @@
-"""Keeps the folder that a library chooses for event files. TensorBoard shows one folder as one run."""
+"""Keeps the folder that a library chooses for event files.
+
+TensorBoard shows one folder as one run.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,9 @@ def _choose_folder(begin: Any, callback: Any, args: Any, *others: Any, **options
         is_default = callback.logging_dir is None
     else:  # transformers 4 has already named a folder after the time and the node
         owner = args
-        is_default = os.path.dirname(args.logging_dir) == runs and args.logging_dir.endswith(f"_{socket.gethostname()}")
+        is_default = os.path.dirname(args.logging_dir) == runs and args.logging_dir.endswith(
+            f"_{socket.gethostname()}"
+        )
     if is_default and (key := next_run_key("trainer", args.output_dir)):
         owner.logging_dir = os.path.join(runs, key)
     return begin(callback, args, *others, **options)
@@ -69,7 +74,9 @@ def _choose_version(choose: Any, logger: Any) -> Any:
     """Keep the number of the version, in a file beside the versions."""
     from fsspec.core import url_to_fs  # it comes with Lightning
 
-    if os.environ.get("KEEPSTEP_RANK") != "0" or not (key := next_run_key("lightning", logger.root_dir)):
+    if os.environ.get("KEEPSTEP_RANK") != "0" or not (
+        key := next_run_key("lightning", logger.root_dir)
+    ):
         return choose(logger)
     files, path = url_to_fs(os.path.join(logger.root_dir, f".{key}"))
     with contextlib.suppress(OSError, ValueError):

@@ -1,4 +1,7 @@
-"""Passes ``id`` and ``resume`` to ``wandb.init``. With WANDB_RUN_ID, all runs of a script would become one."""
+"""Passes ``id`` and ``resume`` to ``wandb.init``.
+
+With WANDB_RUN_ID, all runs of a script would become one.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +36,15 @@ def _continue_run(init: Any, /, *args: Any, **options: Any) -> Any:
     if added and is_restart():
         WANDB_CONFIG.attempt(_unlock_config, run.config)
     if not run.disabled:
-        FLUSHERS["W&B"] = partial(_wait_for_flush, getattr(run.settings, WRITES if run.offline else UPLOADS, None))
+        FLUSHERS["W&B"] = partial(
+            _wait_for_flush, getattr(run.settings, WRITES if run.offline else UPLOADS, None)
+        )
         if is_restart():
-            print("keepstep: If a rank was killed, W&B may lack its last values. See `keepstep metrics`", flush=True)
+            print(
+                "keepstep: If a rank was killed, W&B may lack its last values. "
+                "See `keepstep metrics`",
+                flush=True,
+            )
     return run
 
 
@@ -44,7 +53,11 @@ def _wait_for_flush(interval_s: float | None) -> None:
     if interval_s:
         time.sleep(interval_s + 1)
     else:
-        print("keepstep: This W&B does not flush at intervals, so it may lack the last values. Install wandb>=0.32", flush=True)
+        print(
+            "keepstep: This W&B does not flush at intervals, so it may lack the last values. "
+            "Install wandb>=0.32",
+            flush=True,
+        )
 
 
 def _resume_options(options: dict[str, Any]) -> dict[str, str]:
@@ -52,10 +65,14 @@ def _resume_options(options: dict[str, Any]) -> dict[str, str]:
     settings = options.get("settings")
 
     def chosen(name: str) -> Any:
-        setting = settings.get(name) if isinstance(settings, dict) else getattr(settings, name, None)
+        setting = (
+            settings.get(name) if isinstance(settings, dict) else getattr(settings, name, None)
+        )
         return options.get(name) or setting or os.environ.get(f"WANDB_{name.upper()}")
 
-    if chosen("resume") not in (None, "", "allow") or any(map(chosen, ("resume_from", "fork_from", "sweep_id", "launch"))):
+    if chosen("resume") not in (None, "", "allow") or any(
+        map(chosen, ("resume_from", "fork_from", "sweep_id", "launch"))
+    ):
         return {}
     # A script may pass the id that it has saved, but only after a restart. Its later runs must keep
     # their keys.
@@ -68,7 +85,9 @@ def _resume_options(options: dict[str, Any]) -> dict[str, str]:
 
 
 def _unlock_config(config: Any) -> None:
-    """A resumed run has its earlier config, so a value such as the node's name would raise an error."""
+    """A resumed run has its earlier config, so a value such as the node's name would raise an
+    error.
+    """
     kind: type = type(config)
     _hook_configs(kind)
     _unlocked.add(config)
@@ -82,7 +101,9 @@ def _hook_configs(kind: type) -> None:
 
 
 def _update_config(update: Any, config: Any, d: Any, allow_val_change: bool | None = None) -> Any:
-    return update(config, d, allow_val_change is not False if config in _unlocked else allow_val_change)
+    return update(
+        config, d, allow_val_change is not False if config in _unlocked else allow_val_change
+    )
 
 
 def _assign_by_update(original: Any) -> Any:

@@ -19,14 +19,21 @@ def is_added_callback(callback: Any) -> bool:
 
 
 def step_aside_in_thread() -> bool:
-    """Return whether this is not the main thread, and tell the job so. After a restart, another thread could get its state."""
+    """Return whether this is not the main thread, and tell the job so.
+
+    After a restart, another thread could get its state.
+    """
     from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
     from keepstep.rank.step_down import step_aside
 
     if threading.current_thread() is threading.main_thread():
         return False
     if not has_script_restored():
-        step_aside(ProtectionReport(ProtectionLevel.NONE, "This training runs in a thread", "Train in the main thread"))
+        step_aside(
+            ProtectionReport(
+                ProtectionLevel.NONE, "This training runs in a thread", "Train in the main thread"
+            )
+        )
     return True
 
 
@@ -36,7 +43,11 @@ def find_script_run() -> Any:
 
 
 def is_left_to_script(is_keras: bool = False) -> bool:
-    """Return whether the script makes KeepStep's calls itself around the training that is about to begin. Then add no callback."""
+    """Return whether the script makes KeepStep's calls itself around the training that is about to
+    begin.
+
+    Then add no callback.
+    """
     run = find_script_run()
     if run is None:
         return False
@@ -53,7 +64,11 @@ def is_left_to_script(is_keras: bool = False) -> bool:
         return False
     # A stage with steps may be a finished loop of the script. So a stage remembers that a trainer
     # ran before its first step.
-    if _HOLDS_TRAINER in stage.attached or stage.attach(_HOLDS_TRAINER, lambda: True) or not stage.steps:
+    if (
+        _HOLDS_TRAINER in stage.attached
+        or stage.attach(_HOLDS_TRAINER, lambda: True)
+        or not stage.steps
+    ):
         return True
     del stage.attached[_HOLDS_TRAINER]
     return False
@@ -66,8 +81,13 @@ def has_script_restored() -> bool:
 
 
 def ensure_one_callback(kind: type, callbacks: list[Any]) -> list[Any]:
-    """Return the callbacks with one of ``kind``. The script's own wins, also if it comes after an earlier training."""
-    kept = [callback for callback in callbacks if type(callback) is not kind or callback not in _added]
+    """Return the callbacks with one of ``kind``.
+
+    The script's own wins, also if it comes after an earlier training.
+    """
+    kept = [
+        callback for callback in callbacks if type(callback) is not kind or callback not in _added
+    ]
     if not any(isinstance(callback, kind) for callback in kept):
         kept.append(kind())
         _added.add(kept[-1])

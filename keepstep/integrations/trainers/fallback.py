@@ -1,6 +1,7 @@
-"""How a training of transformers, Lightning or Keras gives up its snapshots. Importing it loads no framework.
+"""How a training of transformers, Lightning or Keras gives up its snapshots.
 
-Its last snapshot stays. A restart resumes from that, until the trainer has written a checkpoint of its own.
+Importing it loads no framework. Its last snapshot stays. A restart resumes from that, until the
+trainer has written a checkpoint of its own.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ from keepstep.state.tree import CAPTURE_ERRORS, StateError
 if TYPE_CHECKING:
     from keepstep.rank.session import RankSession
 
-_ENDED = "The snapshots of this training end at its step {step}. A failure repeats all later steps, unless it has its own checkpoints. {}"
+_ENDED = (
+    "The snapshots of this training end at its step {step}. "
+    "A failure repeats all later steps, unless it has its own checkpoints. {}"
+)
 _resumed_places: set[str] = set()  # in the script
 
 
@@ -60,7 +64,10 @@ class StepDownHandler:
 
     @contextmanager
     def guard(self, session: RankSession, fall_back: Callable[[str, str], None]) -> Iterator[None]:
-        """Surround a restore or a step. If that cannot save the state, end the stage, and call ``fall_back`` with reason and remedy."""
+        """Surround a restore or a step.
+
+        If that cannot save the state, end the stage, and call ``fall_back`` with reason and remedy.
+        """
         session.snapshots.is_guarded = True
         try:
             yield
@@ -70,14 +77,26 @@ class StepDownHandler:
             fall_back(*self._abandon(session, error))
 
     def _abandon(self, session: RankSession, error: Exception) -> tuple[str, str]:
-        cause = str(error).partition("\n")[0] if isinstance(error, StateError | PatchMismatch) else repr(error)
+        cause = (
+            str(error).partition("\n")[0]
+            if isinstance(error, StateError | PatchMismatch)
+            else repr(error)
+        )
         reason = f"KeepStep cannot save the trainer's state ({cause})"
         remedy = _suggest_remedy(error)
         saved_steps = session.abandon_stage()
         self.has_abandoned = True
         if saved_steps:
-            session.warn(EventReason.SNAPSHOTS_DEGRADED, self.key, _ENDED.format(f"{reason}. {remedy}", step=saved_steps))
-        self._record(StepDownRecord(reason, remedy, list(astuple(session.stages.caller.key)) if saved_steps else None))
+            session.warn(
+                EventReason.SNAPSHOTS_DEGRADED,
+                self.key,
+                _ENDED.format(f"{reason}. {remedy}", step=saved_steps),
+            )
+        self._record(
+            StepDownRecord(
+                reason, remedy, list(astuple(session.stages.caller.key)) if saved_steps else None
+            )
+        )
         return reason, remedy
 
     def _record(self, abandonment: StepDownRecord) -> None:
@@ -89,7 +108,10 @@ class StepDownHandler:
                 write_atomically(self._file, text.encode(), draft=draft)
 
     def recall(self) -> StepDownRecord | None:
-        """Return what this training has recorded before the restart. Ranks on other nodes may not find it."""
+        """Return what this training has recorded before the restart.
+
+        Ranks on other nodes may not find it.
+        """
         with suppress(OSError, ValueError, TypeError):
             if self._file:
                 start, fields = json.loads(self._file.read_text())
@@ -97,7 +119,10 @@ class StepDownHandler:
         return None
 
     def repeat(self, earlier: StepDownRecord, has_checkpoint: bool) -> bool:
-        """Return whether the training stays without snapshots. If so, no later stage gets its saved state."""
+        """Return whether the training stays without snapshots.
+
+        If so, no later stage gets its saved state.
+        """
         if earlier.saved_stage:
             if not has_checkpoint:
                 return False
@@ -116,7 +141,10 @@ def note_own_resume() -> None:
 
 
 def warn_if_place_resumed() -> None:
-    """Call it when a training begins. If an earlier one has resumed at its place, that may have been another trial of a search."""
+    """Call it when a training begins.
+
+    If an earlier one has resumed at its place, that may have been another trial of a search.
+    """
     if not _resumed_places:
         return
     caller = find_caller()
@@ -124,7 +152,11 @@ def warn_if_place_resumed() -> None:
     place = caller.key.place
     if place and place in _resumed_places and environment.shm:
         leave_note(
-            environment.shm, environment.place.rank, EventReason.STATE_CHANGED, place + BY_ORDER, BY_ORDER.format(label=caller.label)
+            environment.shm,
+            environment.place.rank,
+            EventReason.STATE_CHANGED,
+            place + BY_ORDER,
+            BY_ORDER.format(label=caller.label),
         )
 
 

@@ -1,6 +1,7 @@
-"""Reads the hyperparameters that a script has given to its trainer. Importing it loads no framework.
+"""Reads the hyperparameters that a script has given to its trainer.
 
-Among the script's own values, only floats count. An integer may be a seed, and a string may be a path with the time.
+Importing it loads no framework. Among the script's own values, only floats count. An integer may be
+a seed, and a string may be a path with the time.
 """
 
 from __future__ import annotations
@@ -20,7 +21,13 @@ _DEPTH = 4  # of nested settings
 def describe_transformers(trainer: Any, has_callback: bool) -> HyperparameterHashes:
     args = trainer.args
     return _describe_module(trainer.model, has_callback).add(
-        optimizer=lambda: (args.learning_rate, args.weight_decay, args.max_grad_norm, str(args.optim), str(args.lr_scheduler_type)),
+        optimizer=lambda: (
+            args.learning_rate,
+            args.weight_decay,
+            args.max_grad_norm,
+            str(args.optim),
+            str(args.lr_scheduler_type),
+        ),
         given_optimizer=lambda: _pick_floats(trainer.optimizer.defaults),
         batch_size=lambda: (args.per_device_train_batch_size, args.gradient_accumulation_steps),
     )
@@ -34,7 +41,10 @@ def add_lightning_setup(known: HyperparameterHashes, trainer: Any) -> Hyperparam
     """Add what Lightning creates only inside ``fit``."""
     return known.add(
         shapes_after_setup=lambda: _list_shapes(trainer.lightning_module),
-        optimizer=lambda: [(type(each).__name__, list(map(_pick_floats, each.param_groups))) for each in trainer.optimizers],
+        optimizer=lambda: [
+            (type(each).__name__, list(map(_pick_floats, each.param_groups)))
+            for each in trainer.optimizers
+        ],
         batch_size=lambda: (trainer.train_dataloader.batch_size, trainer.accumulate_grad_batches),
     )
 
@@ -42,7 +52,10 @@ def add_lightning_setup(known: HyperparameterHashes, trainer: Any) -> Hyperparam
 def describe_keras(model: Any, batch_size: int | None) -> HyperparameterHashes:
     return HyperparameterHashes(is_automatic=find_script_run() is None).add(
         layers=lambda: list(_describe_keras_layers(model)),
-        shapes=lambda: model.built and sorted(tuple(weight.shape) for layer in model.layers for weight in layer.weights),
+        shapes=lambda: (
+            model.built
+            and sorted(tuple(weight.shape) for layer in model.layers for weight in layer.weights)
+        ),
         optimizer=lambda: _describe_keras_optimizer(model.optimizer),
         batch_size=lambda: batch_size,
     )
@@ -56,7 +69,11 @@ def _describe_keras_optimizer(optimizer: Any) -> object:
 
 
 def _describe_module(model: Any, has_callback: bool) -> HyperparameterHashes:
-    is_asked = has_callback or find_script_run() is not None or read_environment().framework in ("transformers", "lightning")
+    is_asked = (
+        has_callback
+        or find_script_run() is not None
+        or read_environment().framework in ("transformers", "lightning")
+    )
     return HyperparameterHashes(is_automatic=not is_asked).add(
         # A script may build them from a set.
         layers=lambda: sorted(map(_describe_layer, model.modules())),
@@ -77,9 +94,13 @@ def _describe_keras_layers(layer: Any) -> Iterator[object]:
 
 
 def _describe_layer(layer: Any) -> tuple[str, list[str]]:
-    """Return its class, and the arguments that it keeps as attributes, such as a rate of dropout."""
+    """Return its class, and the arguments that it keeps as attributes, such as a rate of
+    dropout.
+    """
     kind: type = type(layer)
-    return kind.__name__, _pick_floats({name: vars(layer).get(name) for name in _list_arguments(kind)}, depth=1)
+    return kind.__name__, _pick_floats(
+        {name: vars(layer).get(name) for name in _list_arguments(kind)}, depth=1
+    )
 
 
 @lru_cache

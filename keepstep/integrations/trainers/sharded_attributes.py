@@ -1,6 +1,7 @@
 """Watches a sharded model that an attribute holds, such as the reference model of DPO or a teacher.
 
-Each forward pass replaces or frees its parameters and changes the fields of its wrappers. Only the shards and the user's fields are state.
+Each forward pass replaces or frees its parameters and changes the fields of its wrappers. Only the
+shards and the user's fields are state.
 """
 
 from __future__ import annotations
@@ -11,8 +12,20 @@ import torch
 from torch.distributed.fsdp import FullyShardedDataParallel
 
 from keepstep.frameworks.attributes.values import ValueLoader, ValueSaver
-from keepstep.frameworks.attributes.watches import SAMPLED_IN_TENSOR, FieldsWatch, OpaqueWatch, ValueWatch, WatchFactory, make_sample_index
-from keepstep.frameworks.pytorch.state.flat_params import FlatModule, FlatShard, is_flattened, iter_user_modules
+from keepstep.frameworks.attributes.watches import (
+    SAMPLED_IN_TENSOR,
+    FieldsWatch,
+    OpaqueWatch,
+    ValueWatch,
+    WatchFactory,
+    make_sample_index,
+)
+from keepstep.frameworks.pytorch.state.flat_params import (
+    FlatModule,
+    FlatShard,
+    is_flattened,
+    iter_user_modules,
+)
 from keepstep.frameworks.pytorch.state.modules import module_state
 from keepstep.frameworks.pytorch.state.unsharded import reshard_at_each_step
 from keepstep.frameworks.pytorch.wrappers import is_engine, unwrap_module
@@ -24,11 +37,17 @@ SHARDS = "shards()"  # key beside the modules
 
 
 def watch_sharded(model: Any, watcher: WatchFactory, depth: int) -> ValueWatch:
-    """An engine that trains cannot be saved in this way, because its optimizer has the real weights."""
+    """An engine that trains cannot be saved in this way, because its optimizer has the real
+    weights.
+    """
     if watcher.known.reference(unwrap_module(model)):
         return ValueWatch(model)
     try:
-        return OpaqueWatch(model) if is_engine(model) and model.basic_optimizer is not None else _ShardedModelWatch(model, watcher, depth)
+        return (
+            OpaqueWatch(model)
+            if is_engine(model) and model.basic_optimizer is not None
+            else _ShardedModelWatch(model, watcher, depth)
+        )
     except StateError:
         return OpaqueWatch(model)
 
@@ -41,7 +60,10 @@ class _ShardedModelWatch(FieldsWatch):
         self.watches = {SHARDS: _ShardsWatch(unwrap_module(value))}
         modules = list(iter_user_modules("module", unwrap_module(value)))
         watcher.watched.update(id(module) for _, module, _ in modules)
-        self.watches |= {key: FieldsWatch(module, watcher, depth, weights=False, skipped=managed) for key, module, managed in modules}
+        self.watches |= {
+            key: FieldsWatch(module, watcher, depth, weights=False, skipped=managed)
+            for key, module, managed in modules
+        }
 
     def fields(self) -> dict[Any, Any]:
         return {key: watch.value for key, watch in self.watches.items()}
@@ -62,24 +84,38 @@ class _ShardsWatch(ValueWatch):
             value.register_forward_pre_hook(self._renew)
 
     def _renew(self, *_: Any) -> None:
-        """FSDP would keep using its gathered copy of the outermost weights after they have changed, but only until a restart."""
+        """FSDP would keep using its gathered copy of the outermost weights after they have changed,
+        but only until a restart.
+        """
         if self._flat and not torch.is_grad_enabled():
             self._flat.drop_gathered()
 
     def _pieces(self) -> dict[str, torch.Tensor]:
         state = self._flat.contents() if self._flat else module_state(self.value)
-        found = {key: each.local if type(each) is FlatShard else getattr(each, "_local_tensor", each) for key, each in state.items()}
+        found = {
+            key: each.local if type(each) is FlatShard else getattr(each, "_local_tensor", each)
+            for key, each in state.items()
+        }
         return {key: each.detach() for key, each in found.items() if torch.is_tensor(each)}
 
     def _samples(self) -> list[torch.Tensor]:
-        plain = (piece for piece in self._pieces().values() if type(piece) is torch.Tensor and piece.layout == torch.strided)
+        plain = (
+            piece
+            for piece in self._pieces().values()
+            if type(piece) is torch.Tensor and piece.layout == torch.strided
+        )
         return [piece[make_sample_index(piece.shape, SAMPLED_IN_TENSOR)] for piece in plain]
 
     def changed(self) -> bool:
         # FSDP casts buffers.
-        pairs = ((now, before.to(now)) for now, before in zip(self._samples(), self._initial, strict=True))
+        pairs = (
+            (now, before.to(now))
+            for now, before in zip(self._samples(), self._initial, strict=True)
+        )
         # NaN.
-        return not all(now.equal(before) or trees_equal(now.cpu(), before.cpu()) for now, before in pairs)
+        return not all(
+            now.equal(before) or trees_equal(now.cpu(), before.cpu()) for now, before in pairs
+        )
 
     def save(self, saver: ValueSaver, path: str) -> Any:
         return self._pieces()

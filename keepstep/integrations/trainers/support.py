@@ -1,4 +1,7 @@
-"""What a trainer's snapshots and its fallback share. It imports no framework, so it loads with any version."""
+"""What a trainer's snapshots and its fallback share.
+
+It imports no framework, so it loads with any version.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,14 @@ _trainings: Counter[str] = Counter()  # by their place in the script
 
 
 def next_training_key(hyperparameters: str) -> str:
-    """Return a name for this job's training that is about to begin. It is the same after a restart, even if the script skips others."""
+    """Return a name for this job's training that is about to begin.
+
+    It is the same after a restart, even if the script skips others.
+    """
     key = find_caller().key
-    place = f"{key.job}/{key.command}/{key.place}/{key.loops}/{hyperparameters if key.place else ''}"
+    place = (
+        f"{key.job}/{key.command}/{key.place}/{key.loops}/{hyperparameters if key.place else ''}"
+    )
     _trainings[place] += 1
     return f"{place}/{_trainings[place]}"
 
@@ -35,7 +43,10 @@ def remove_patches(trainer: Any) -> None:
 
 
 class Unsupported(StateError):
-    """KeepStep cannot snapshot this training. A callback catches this and PatchMismatch, and calls ``step_down``."""
+    """KeepStep cannot snapshot this training.
+
+    A callback catches this and PatchMismatch, and calls ``step_down``.
+    """
 
     def __init__(self, reason: str, remedy: str) -> None:
         super().__init__(f"{reason}. {remedy}")
@@ -44,7 +55,10 @@ class Unsupported(StateError):
 
 
 class TrainerPatches(ExitStack):
-    """The wrappers of one training. If the script has called ``keepstep.start``, they stay to announce later evaluations."""
+    """The wrappers of one training.
+
+    If the script has called ``keepstep.start``, they stay to announce later evaluations.
+    """
 
     def __init__(self, trainer: Any) -> None:
         super().__init__()

@@ -1,7 +1,9 @@
-"""What the callbacks for Lightning and transformers share: joining the job, counting steps and stopping.
+"""What the callbacks for Lightning and transformers share: joining the job, counting steps and
+stopping.
 
-A step is one update of the optimizer. It counts only after all that follows it: callbacks, validation and the end of its epoch. A failure
-before that repeats the step. Neither library has a hook at that point, so the callbacks wrap methods of their own trainer.
+A step is one update of the optimizer. It counts only after all that follows it: callbacks,
+validation and the end of its epoch. A failure before that repeats the step. Neither library has a
+hook at that point, so the callbacks wrap methods of their own trainer.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ from keepstep.state.tree import StateError
 MAX_SCORES = 20
 MAX_NAME_BYTES = 64
 _WRONGLY_SKIPPED = (
-    "KeepStep: this training skipped its checkpoint in {}, but the saved state belongs to another one. "
+    "KeepStep: this training skipped its checkpoint in {}, "
+    "but the saved state belongs to another one. "
     "Give each training a name with the variable KEEPSTEP_STAGE"
 )
 _skipped: list[object] = []  # the checkpoint that the next restore must replace
@@ -58,12 +61,20 @@ def replaces_checkpoint(checkpoint: object, hyperparameters: HyperparameterHashe
     """Return ``has_saved_state``. If so, the trainer must skip its own checkpoint."""
     _skipped[:] = [checkpoint] if has_saved_state(hyperparameters) else []
     if _skipped and read_environment().place.rank == 0:
-        print(f"keepstep: Training resumes from KeepStep's state, so the trainer skips its checkpoint in {checkpoint}", flush=True)
+        print(
+            "keepstep: Training resumes from KeepStep's state, "
+            f"so the trainer skips its checkpoint in {checkpoint}",
+            flush=True,
+        )
     return bool(_skipped)
 
 
 def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
-    """Claim the rank. Raise Unsupported if that fails, if ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
+    """Claim the rank.
+
+    Raise Unsupported if that fails, if ``world_size`` is not the job's, or if a value in
+    ``unsupported`` is true.
+    """
     check_torch()
     other = find_other_launcher(read_environment())
     if other:
@@ -73,19 +84,28 @@ def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) 
         raise Unsupported(f"The job has {ranks} ranks, but the trainer uses {world_size}", remedy)
     used = [name for name, value in unsupported.items() if value]
     if used:
-        raise Unsupported(f"KeepStep cannot resume {used[0]} from a snapshot", f"Train without {used[0]}")
+        raise Unsupported(
+            f"KeepStep cannot resume {used[0]} from a snapshot", f"Train without {used[0]}"
+        )
     if not claim_for_trainer(read_environment()):
         raise Unsupported(RIVAL.reason, RIVAL.remedy)
 
 
 class ModuleModes:
-    """A part that saves which modules have switched between train and eval mode. Lightning keeps such a switch for all later epochs."""
+    """A part that saves which modules have switched between train and eval mode.
+
+    Lightning keeps such a switch for all later epochs.
+    """
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._initial = {name: (module, module.training) for name, module in model.named_modules()}
 
     def state_dict(self) -> dict[str, bool]:
-        return {name: module.training for name, (module, mode) in self._initial.items() if module.training != mode}
+        return {
+            name: module.training
+            for name, (module, mode) in self._initial.items()
+            if module.training != mode
+        }
 
     def load_state_dict(self, state: dict[str, bool]) -> None:
         for name, (module, mode) in self._initial.items():
@@ -93,17 +113,34 @@ class ModuleModes:
 
 
 class TrainerStage:
-    """One call of ``fit`` or ``train``: a stage. Set ``updated`` after each update, and add the losses of its batches to ``losses``."""
+    """One call of ``fit`` or ``train``: a stage.
 
-    def __init__(self, world_size: int, remedy: str, unsupported: Mapping[str, Any], step_down: StepDownHandler | None) -> None:
+    Set ``updated`` after each update, and add the losses of its batches to ``losses``.
+    """
+
+    def __init__(
+        self,
+        world_size: int,
+        remedy: str,
+        unsupported: Mapping[str, Any],
+        step_down: StepDownHandler | None,
+    ) -> None:
         """Join the job. Raises Unsupported before it has changed anything: see ``check_support``.
 
-        ``step_down`` is None if the script has named parts, because the fallback would lose them."""
+        ``step_down`` is None if the script has named parts, because the fallback would lose them.
+        """
         self._step_down = step_down
         check_support(world_size, remedy, unsupported)
         self.run = run = current_or_start("pytorch")
-        if run._session.stage.restored and not run.steps and "trainer" not in run._session.stage.parts:
-            raise StateError("KeepStep: the callback restores the training itself. Remove run.restore, and pass its parts to KeepStep(...)")
+        if (
+            run._session.stage.restored
+            and not run.steps
+            and "trainer" not in run._session.stage.parts
+        ):
+            raise StateError(
+                "KeepStep: the callback restores the training itself. "
+                "Remove run.restore, and pass its parts to KeepStep(...)"
+            )
         run._session.end_stage()
         self.data = DataPosition(run)
         self.losses: list[Any] = []
@@ -124,10 +161,16 @@ class TrainerStage:
         raise NotImplementedError
 
     def _guard(self) -> AbstractContextManager[None]:
-        return self._step_down.guard(self.run._session, self.fall_back) if self._step_down else nullcontext()
+        return (
+            self._step_down.guard(self.run._session, self.fall_back)
+            if self._step_down
+            else nullcontext()
+        )
 
     def validate_first(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Call the validation that precedes training, except after a restart: a callback would take the untrained model for the best."""
+        """Call the validation that precedes training, except after a restart: a callback would take
+        the untrained model for the best.
+        """
         if self.run._session.stage.steps:
             return None
         attributes = AttributeTracker(name_by_class(self.owners()), {}, lambda *_: None)
@@ -136,25 +179,44 @@ class TrainerStage:
         return result
 
     def track_attributes(self, parts: Mapping[str, Any]) -> None:
-        """Save the attributes that change from now on. Call it after the hooks for the start of training, and before ``restore``."""
-        self.attributes = AttributeTracker(name_by_class(self.owners()), parts, self.run._session.warn)
+        """Save the attributes that change from now on.
+
+        Call it after the hooks for the start of training, and before ``restore``.
+        """
+        self.attributes = AttributeTracker(
+            name_by_class(self.owners()), parts, self.run._session.warn
+        )
         if self._first_validation:
             self.attributes.keep_changes(*self._first_validation)
         self._first_validation = None
 
     def restore(self, save: Callable[[], Any], load: Callable[[Any], None], **parts: Any) -> None:
-        """Restore the trainer's progress with ``load``, then the parts that are not None. They overwrite whatever ``load`` changed."""
+        """Restore the trainer's progress with ``load``, then the parts that are not None.
+
+        They overwrite whatever ``load`` changed.
+        """
         if "elastic" in parts:
-            raise StateError("KeepStep: the callback cannot resume with another number of ranks. Remove `elastic`, and keep that number")
-        parts = {name: part for name, part in parts.items() if part is not None} | {"plain_attributes": self.attributes}
+            raise StateError(
+                "KeepStep: the callback cannot resume with another number of ranks. "
+                "Remove `elastic`, and keep that number"
+            )
+        parts = {name: part for name, part in parts.items() if part is not None} | {
+            "plain_attributes": self.attributes
+        }
         with self._guard():
-            self.run.restore(trainer=SimpleNamespace(state_dict=save, load_state_dict=load), data_position=self.data, **parts)
+            self.run.restore(
+                trainer=SimpleNamespace(state_dict=save, load_state_dict=load),
+                data_position=self.data,
+                **parts,
+            )
         if _skipped and (checkpoint := _skipped.pop()) and not self.run.steps:
             raise StateError(_WRONGLY_SKIPPED.format(checkpoint))
         if not self.run._session.stage.restored:
             return
         self.run._session.stage.saves_attributes_of(self.owners())
-        of_callback = [name for name, part in parts.items() if isinstance(part, AttributeTracker | ModuleModes)]
+        of_callback = [
+            name for name, part in parts.items() if isinstance(part, AttributeTracker | ModuleModes)
+        ]
         self.run._session.stage.unsampled_parts = {"trainer", "data_position", *of_callback}
         self._ddp = find_ddp_modules(parts).get("model", self._ddp)
         saved = self.run._session.stage.attach("syncs_buffers", lambda: self._syncs_buffers)
@@ -172,7 +234,9 @@ class TrainerStage:
         scores = dict(islice(self._scores.items(), MAX_SCORES))
         self._scores = {}
         with self._guard():
-            self.run.step(**scores | ({"loss": sum(self.losses) / len(self.losses)} if self.losses else {}))
+            self.run.step(
+                **scores | ({"loss": sum(self.losses) / len(self.losses)} if self.losses else {})
+            )
         if self.run.should_stop:
             self.run._session.save_last_step()
             raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
@@ -181,18 +245,32 @@ class TrainerStage:
         self.losses = []
 
     def validate(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Call a method that returns scores by name, or a list of those. The finite ones become metrics of this step."""
+        """Call a method that returns scores by name, or a list of those.
+
+        The finite ones become metrics of this step.
+        """
         result = self.in_phase("eval", method, *args, **options)
         for scores in result if isinstance(result, list) else [result]:
             if self.updated and isinstance(scores, Mapping):
-                self._scores |= {name: float(value) for name, value in scores.items() if self._is_metric(name, value)}
+                self._scores |= {
+                    name: float(value)
+                    for name, value in scores.items()
+                    if self._is_metric(name, value)
+                }
         return result
 
     def _is_metric(self, name: str, value: Any) -> bool:
         is_number = isinstance(value, Real) or (torch.is_tensor(value) and value.numel() == 1)
-        return is_number and math.isfinite(value) and name not in self.run._session.stage.parts and len(name.encode()) <= MAX_NAME_BYTES
+        return (
+            is_number
+            and math.isfinite(value)
+            and name not in self.run._session.stage.parts
+            and len(name.encode()) <= MAX_NAME_BYTES
+        )
 
-    def in_phase(self, phase: str, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    def in_phase(
+        self, phase: str, method: Callable[..., Any], /, *args: Any, **options: Any
+    ) -> Any:
         """Call a method that may take long, so that it does not look like a hang."""
         with self.run.phase(phase):
             return method(*args, **options)

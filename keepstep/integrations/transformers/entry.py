@@ -1,4 +1,6 @@
-"""Gives each call of ``Trainer.train`` the best protection that fits: the script's own calls, snapshots, or the Trainer's checkpoints."""
+"""Gives each call of ``Trainer.train`` the best protection that fits: the script's own calls,
+snapshots, or the Trainer's checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +11,18 @@ from functools import cache, partial
 from typing import Any
 
 from keepstep.common.user_code import note_trainer_caller
-from keepstep.integrations.trainers.auto_callback import find_script_run, has_script_restored, step_aside_in_thread
+from keepstep.integrations.trainers.auto_callback import (
+    find_script_run,
+    has_script_restored,
+    step_aside_in_thread,
+)
 from keepstep.integrations.trainers.hyperparameters import describe_transformers
 from keepstep.integrations.trainers.support import remove_patches
-from keepstep.integrations.transformers.fallback import UPGRADE, TrainerCheckpointFallback, accept_own_output
+from keepstep.integrations.transformers.fallback import (
+    UPGRADE,
+    TrainerCheckpointFallback,
+    accept_own_output,
+)
 from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.rank.step_down import leave_trainer, step_down
@@ -37,8 +47,13 @@ def hook_trainer(module: Any) -> None:
     OUTPUT_DIR.wrap(module.TrainingArguments, __post_init__=accept_own_output)
 
 
-def _train(train: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
-    is_asked = any(isinstance_by_name(callback, "keepstep.transformers.KeepStep") for callback in trainer.callback_handler.callbacks)
+def _train(
+    train: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **options: Any
+) -> Any:
+    is_asked = any(
+        isinstance_by_name(callback, "keepstep.transformers.KeepStep")
+        for callback in trainer.callback_handler.callbacks
+    )
     if not is_asked and step_aside_in_thread():
         return train(trainer, resume_from_checkpoint, *args, **options)
     with ExitStack() as call:
@@ -63,17 +78,27 @@ def _is_new_training() -> bool:
 def _protect(trainer: Any, checkpoint: Any, call: ExitStack, is_asked: bool) -> Any:
     """Prepare snapshots and their fallback. Return the checkpoint that the Trainer should load."""
     fallback = TrainerCheckpointFallback(trainer, call, describe_transformers(trainer, is_asked))
-    call.enter_context(ENTRY.wrap(trainer.callback_handler, call_event=partial(_fall_back_at_step, fallback)))
+    call.enter_context(
+        ENTRY.wrap(trainer.callback_handler, call_event=partial(_fall_back_at_step, fallback))
+    )
     try:
         from keepstep.integrations.transformers.callback import prepare_snapshots
     except Exception as error:  # other versions of the libraries may fail in any way
-        fallback.obstacle = f"KeepStep cannot load its callback for the Trainer ({error!r})", UPGRADE
+        fallback.obstacle = (
+            f"KeepStep cannot load its callback for the Trainer ({error!r})",
+            UPGRADE,
+        )
         return fallback.choose(checkpoint)
     return prepare_snapshots(trainer, checkpoint, fallback, call)
 
 
-def _fall_back_at_step(fallback: TrainerCheckpointFallback, notify: Any, event: str, /, *args: Any, **options: Any) -> Any:
-    """Step down if a step begins without snapshots. Only now can we tell what a subclass or a callback does."""
+def _fall_back_at_step(
+    fallback: TrainerCheckpointFallback, notify: Any, event: str, /, *args: Any, **options: Any
+) -> Any:
+    """Step down if a step begins without snapshots.
+
+    Only now can we tell what a subclass or a callback does.
+    """
     control = notify(event, *args, **options)
     if fallback.obstacle and event in _EVENTS_OF_STEPS:
         if has_script_restored():
@@ -84,6 +109,10 @@ def _fall_back_at_step(fallback: TrainerCheckpointFallback, notify: Any, event: 
 
 def _notice_other_training(notify: Any, /, *args: Any, **options: Any) -> Any:
     control = notify(*args, **options)
-    if _is_new_training() and threading.current_thread() is threading.main_thread() and not has_script_restored():
+    if (
+        _is_new_training()
+        and threading.current_thread() is threading.main_thread()
+        and not has_script_restored()
+    ):
         step_down(_OWN_TRAIN)
     return control

@@ -1,7 +1,8 @@
 """Resumes a Hugging Face Trainer from its own checkpoints, where KeepStep cannot take snapshots.
 
-A training leaves its name in each checkpoint that it writes. So a restart takes none that came with the code, or from another training.
-This module must work with any version of transformers, and without our callback.
+A training leaves its name in each checkpoint that it writes. So a restart takes none that came with
+the code, or from another training. This module must work with any version of transformers, and
+without our callback.
 """
 
 from __future__ import annotations
@@ -39,11 +40,19 @@ UPGRADE = "Use transformers 4.51 or newer with torch 2.6 or newer, and the newes
 class TrainerCheckpointFallback:
     """The fallback for one call of ``Trainer.train``. ``call`` is closed when that returns."""
 
-    def __init__(self, trainer: Any, call: ExitStack, hyperparameters: HyperparameterHashes) -> None:
+    def __init__(
+        self, trainer: Any, call: ExitStack, hyperparameters: HyperparameterHashes
+    ) -> None:
         # Why there are no snapshots, and the remedy. None once there are, or once the job knows.
         self.obstacle: tuple[str, str] | None = (
-            f"{type(trainer).__name__} has its own training loop, or does not read its batches from one DataLoader",
-            "Keep the loop of transformers' Trainer, and return a DataLoader from get_train_dataloader",
+            (
+                f"{type(trainer).__name__} has its own training loop, "
+                "or does not read its batches from one DataLoader"
+            ),
+            (
+                "Keep the loop of transformers' Trainer, and return a DataLoader from "
+                "get_train_dataloader"
+            ),
         )
         self._trainer = trainer
         self._call = call
@@ -54,7 +63,10 @@ class TrainerCheckpointFallback:
         self._earlier = _EarlierFolders(self._mark, self._folder)
 
     def choose(self, wanted: Any) -> Any:
-        """Return the value for ``resume_from_checkpoint``, in place of the script's. All ranks must call it."""
+        """Return the value for ``resume_from_checkpoint``, in place of the script's.
+
+        All ranks must call it.
+        """
         if not is_restart() or self._is_search:
             return wanted
         args = self._trainer.args
@@ -69,25 +81,47 @@ class TrainerCheckpointFallback:
             print(f"keepstep: The Trainer resumes from its own checkpoint {newest}", flush=True)
             return str(newest)
         # The script has found a torn one.
-        if own and (wanted is True or (wanted and Path(wanted).resolve() in map(Path.resolve, own))):
+        if own and (
+            wanted is True or (wanted and Path(wanted).resolve() in map(Path.resolve, own))
+        ):
             return next((str(path) for path in reversed(found) if path not in own), None)
         return wanted
 
     def refuse_if_abandoned(self) -> None:
-        """Raise Unsupported if this training has given up snapshots before the restart. All ranks must call it."""
-        records = _gather(self.step_down.recall(), self._trainer.args.world_size) if is_restart() else []
+        """Raise Unsupported if this training has given up snapshots before the restart.
+
+        All ranks must call it.
+        """
+        records = (
+            _gather(self.step_down.recall(), self._trainer.args.world_size) if is_restart() else []
+        )
         earlier = next(filter(None, records), None)
-        if earlier and self.step_down.repeat(earlier, has_checkpoint=self._find_newest() is not None):
+        if earlier and self.step_down.repeat(
+            earlier, has_checkpoint=self._find_newest() is not None
+        ):
             raise Unsupported(earlier.reason, earlier.remedy)
 
     def _find_newest(self) -> Path | None:
         """Return this training's newest checkpoint that is whole on all ranks."""
         args = self._trainer.args
         folders = (*map(Path, self._earlier.paths), self._folder)
-        own = [path for folder in folders for path in _checkpoints(folder) if (path / self._mark).exists()]
-        whole = {path.name: path for path in own if is_complete_checkpoint(path, args.process_index, args.world_size)}
+        own = [
+            path
+            for folder in folders
+            for path in _checkpoints(folder)
+            if (path / self._mark).exists()
+        ]
+        whole = {
+            path.name: path
+            for path in own
+            if is_complete_checkpoint(path, args.process_index, args.world_size)
+        }
         names = set(whole).intersection(*_gather(list(whole), args.world_size))
-        return whole[max(names, key=lambda name: int(name.removeprefix("checkpoint-")))] if names else None
+        return (
+            whole[max(names, key=lambda name: int(name.removeprefix("checkpoint-")))]
+            if names
+            else None
+        )
 
     def take_over(self) -> None:
         """Report the ``obstacle``, and mark the checkpoints from now on."""
@@ -98,23 +132,35 @@ class TrainerCheckpointFallback:
         self.step_down.announce(report)
         if self._trainer.args.should_save and not self._is_search:
             self._earlier.record()
-            self._call.enter_context(OWN_CHECKPOINTS.wrap(self._trainer, save_model=self._save_model))
-            self._call.enter_context(OWN_CHECKPOINTS.wrap(self._trainer.callback_handler, on_save=self._end_save))
+            self._call.enter_context(
+                OWN_CHECKPOINTS.wrap(self._trainer, save_model=self._save_model)
+            )
+            self._call.enter_context(
+                OWN_CHECKPOINTS.wrap(self._trainer.callback_handler, on_save=self._end_save)
+            )
 
     def _report(self, reason: str, remedy: str) -> ProtectionReport:
         if self._is_search:  # a restart would draw other values
-            return ProtectionReport(ProtectionLevel.NONE, reason, "Use one job for each trial, as in a sweep")
+            return ProtectionReport(
+                ProtectionLevel.NONE, reason, "Use one job for each trial, as in a sweep"
+            )
         missing = _missing_setting(self._trainer.args, self._trainer.state.max_steps)
         if missing:
             remedy = f"{missing}. For snapshots: {remedy}"
-            return ProtectionReport(ProtectionLevel.NONE, f"{reason}, and the Trainer saves no checkpoint to resume from", remedy)
+            return ProtectionReport(
+                ProtectionLevel.NONE,
+                f"{reason}, and the Trainer saves no checkpoint to resume from",
+                remedy,
+            )
         return ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, remedy)
 
     def _current(self) -> Path:
         return self._folder / f"checkpoint-{self._trainer.state.global_step}"
 
     def _save_model(self, save: Any, output_dir: Any = None, *args: Any, **options: Any) -> Any:
-        """Mark a new checkpoint first, because the Trainer deletes older ones before it calls on_save."""
+        """Mark a new checkpoint first, because the Trainer deletes older ones before it calls
+        on_save.
+        """
         folder = self._current()
         if output_dir is not None and Path(output_dir) == folder:
             folder.mkdir(parents=True, exist_ok=True)
@@ -132,7 +178,9 @@ class TrainerCheckpointFallback:
 
 
 class _EarlierFolders:
-    """Remembers the ``output_dir`` of each start of a training, if only a time or an id in its name changes."""
+    """Remembers the ``output_dir`` of each start of a training, if only a time or an id in its name
+    changes.
+    """
 
     def __init__(self, mark: str, folder: Path) -> None:
         self.paths: list[str] = []
@@ -140,7 +188,9 @@ class _EarlierFolders:
         self._writer = [os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")]
         # A date and a time may be two folders.
         name = _digest((mark, stable_words([self._folder.replace("/", "_").replace("=", "_")])))
-        self._file = Path(os.environ.get("KEEPSTEP_CHECKPOINT_DIR", ""), f".output-dirs-{name}.json")
+        self._file = Path(
+            os.environ.get("KEEPSTEP_CHECKPOINT_DIR", ""), f".output-dirs-{name}.json"
+        )
         with suppress(OSError, ValueError):
             writer, paths = json.loads(self._file.read_text())
             if writer != self._writer:  # else the job runs the same command twice
@@ -152,11 +202,18 @@ class _EarlierFolders:
             text = json.dumps([self._writer, [*self.paths, self._folder]])
             write_atomically(self._file, text.encode(), draft=draft)
         except OSError as error:
-            print(f"keepstep: A restart needs the same output_dir, because KeepStep cannot write {self._file}: {error}", flush=True)
+            print(
+                "keepstep: A restart needs the same output_dir, "
+                f"because KeepStep cannot write {self._file}: {error}",
+                flush=True,
+            )
 
 
 def _missing_setting(args: Any, max_steps: int) -> str:
-    """Return the change that would make the Trainer save checkpoints from which it can resume. Empty if it does."""
+    """Return the change that would make the Trainer save checkpoints from which it can resume.
+
+    Empty if it does.
+    """
     if getattr(args, "save_only_model", False):
         return "Set save_only_model=False"
     if args.save_strategy == "no":
@@ -172,7 +229,11 @@ def _digest(value: object) -> str:
 
 def _checkpoints(folder: Path) -> list[Path]:
     """Return the checkpoints in an ``output_dir``, oldest first."""
-    by_step = {int(match[1]): path for path in folder.glob("checkpoint-*") if (match := _CHECKPOINT.fullmatch(path.name))}
+    by_step = {
+        int(match[1]): path
+        for path in folder.glob("checkpoint-*")
+        if (match := _CHECKPOINT.fullmatch(path.name))
+    }
     return [by_step[step] for step in sorted(by_step)]
 
 
@@ -187,18 +248,33 @@ def _gather(value: Any, ranks: int) -> list[Any]:
 
 @cache
 def _accept_numbered_cpus() -> None:
-    """With several ranks on CPUs, older Trainers load their optimizer to "cpu:0", which torch.load does not know."""
-    torch.serialization.register_package(_LAST_PRIORITY, lambda _: None, lambda data, device: data if device.startswith("cpu:") else None)
+    """With several ranks on CPUs, older Trainers load their optimizer to "cpu:0", which torch.load
+    does not know.
+    """
+    torch.serialization.register_package(
+        _LAST_PRIORITY,
+        lambda _: None,
+        lambda data, device: data if device.startswith("cpu:") else None,
+    )
 
 
 def is_complete_checkpoint(folder: Path, rank: int, ranks: int) -> bool:
-    """Return whether the first rank and this one have finished a checkpoint, and no file in it is cut off."""
+    """Return whether the first rank and this one have finished a checkpoint, and no file in it is
+    cut off.
+    """
     # Each rank writes it after its other files.
     random_state = folder / (f"rng_state_{rank}.pth" if ranks > 1 else "rng_state.pth")
-    archives = [random_state, *folder.glob("optimizer.pt"), *folder.glob("scheduler.pt"), *folder.glob("pytorch_model*.bin")]
+    archives = [
+        random_state,
+        *folder.glob("optimizer.pt"),
+        *folder.glob("scheduler.pt"),
+        *folder.glob("pytorch_model*.bin"),
+    ]
     try:
         json.loads((folder / _STATE_FILE).read_text())
-        return all(map(is_zipfile, archives)) and all(map(_has_all_tensors, folder.glob("*.safetensors")))
+        return all(map(is_zipfile, archives)) and all(
+            map(_has_all_tensors, folder.glob("*.safetensors"))
+        )
     except (OSError, ValueError):
         return False
 
@@ -209,9 +285,12 @@ def _has_all_tensors(path: Path) -> bool:
 
 
 def accept_own_output(initialize: Any, args: Any, /, *more: Any, **options: Any) -> None:
-    """Set ``overwrite_output_dir`` after a restart, if this job has found that folder empty and has left no checkpoint there.
+    """Set ``overwrite_output_dir`` after a restart, if this job has found that folder empty and has
+    left no checkpoint there.
 
-    Many scripts refuse a folder that has files but no checkpoint. This wraps ``TrainingArguments.__post_init__``."""
+    Many scripts refuse a folder that has files but no checkpoint. This wraps
+    ``TrainingArguments.__post_init__``.
+    """
     initialize(args, *more, **options)
     saved = os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
     if not saved or getattr(args, "overwrite_output_dir", True):
@@ -225,4 +304,8 @@ def accept_own_output(initialize: Any, args: Any, /, *more: Any, **options: Any)
         record.touch()
     elif is_restart() and record.exists() and not _checkpoints(folder):
         args.overwrite_output_dir = True
-        print(f"keepstep: Only this job has written to {args.output_dir}, so the restart sets overwrite_output_dir", flush=True)
+        print(
+            f"keepstep: Only this job has written to {args.output_dir}, "
+            "so the restart sets overwrite_output_dir",
+            flush=True,
+        )

@@ -1,8 +1,9 @@
 """Follows the loop of a Hugging Face Trainer, and brings it to a saved position.
 
-The loop keeps its position in local variables, and its own resume differs by version. So after a restart it begins at epoch 0, and gets
-empty windows of batches until it has caught up. Callbacks don't see that. The loop's count of batches stays too low for the rest of that
-epoch. It decides two things, which we correct: ``state.epoch``, and the update after a short last window.
+The loop keeps its position in local variables, and its own resume differs by version. So after a
+restart it begins at epoch 0, and gets empty windows of batches until it has caught up. Callbacks
+don't see that. The loop's count of batches stays too low for the rest of that epoch. It decides two
+things, which we correct: ``state.epoch``, and the update after a short last window.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ class LoopPosition:
 
 class LoopListener(Protocol):
     def begin(self) -> None:
-        """Restore the state and the loop's ``position``, or ``release`` the loop. The first batch comes next."""
+        """Restore the state and the loop's ``position``, or ``release`` the loop.
+
+        The first batch comes next.
+        """
 
     def batches(self, loader: Any) -> Iterator[Any]: ...
     def finish_step(self) -> None: ...
@@ -40,7 +44,10 @@ class LoopListener(Protocol):
 
 
 class TrainerLoop:
-    """One call of ``Trainer.train``. It changes nothing until it has a ``listener``. ``call`` is closed when ``train`` returns."""
+    """One call of ``Trainer.train``.
+
+    It changes nothing until it has a ``listener``. ``call`` is closed when ``train`` returns.
+    """
 
     def __init__(self, trainer: Any, patches: TrainerPatches, call: ExitStack) -> None:
         self.listener: LoopListener | None = None
@@ -62,11 +69,25 @@ class TrainerLoop:
         self._until_fetch = call.enter_context(ExitStack())
         self._until_batch = call.enter_context(ExitStack())
         self._until_epoch_end = call.enter_context(ExitStack())
-        patches.wrap(LOOP, trainer, set_initial_training_values=self._note_sizes, get_batch_samples=self._fetch)
-        self._wrap(trainer.callback_handler, on_epoch_begin=self._begin_epoch, on_epoch_end=self._end_epoch)
-        self._wrap(trainer.callback_handler, on_step_begin=self._begin_step, on_substep_end=self._end_substep, on_step_end=self._end_step)
+        patches.wrap(
+            LOOP,
+            trainer,
+            set_initial_training_values=self._note_sizes,
+            get_batch_samples=self._fetch,
+        )
+        self._wrap(
+            trainer.callback_handler, on_epoch_begin=self._begin_epoch, on_epoch_end=self._end_epoch
+        )
+        self._wrap(
+            trainer.callback_handler,
+            on_step_begin=self._begin_step,
+            on_substep_end=self._end_substep,
+            on_step_end=self._end_step,
+        )
         self._wrap(library, skip_first_batches=self._skip_batches)
-        innermost = EPOCH_METHOD if hasattr(library.Trainer, EPOCH_METHOD) else "_inner_training_loop"
+        innermost = (
+            EPOCH_METHOD if hasattr(library.Trainer, EPOCH_METHOD) else "_inner_training_loop"
+        )
         if getattr(library.Trainer, innermost).__module__ == library.__name__:
             self._wrap(library.Trainer, **{innermost: limit_to_thread(self._note_library_code)})
         call.callback(self.release)
@@ -75,7 +96,10 @@ class TrainerLoop:
         self._call.enter_context(LOOP.wrap(owner, **wrappers))
 
     def start_at_zero(self) -> None:
-        """Hide the step of the checkpoint that the Trainer is about to load. The saved position may lie before it."""
+        """Hide the step of the checkpoint that the Trainer is about to load.
+
+        The saved position may lie before it.
+        """
 
         def load(original: Any, *args: Any, **options: Any) -> Any:
             state = original(*args, **options)
@@ -83,10 +107,15 @@ class TrainerLoop:
             state.global_step = 0
             return state
 
-        self._until_fetch.enter_context(LOOP.wrap(library.TrainerState, load_from_json=limit_to_thread(load)))
+        self._until_fetch.enter_context(
+            LOOP.wrap(library.TrainerState, load_from_json=limit_to_thread(load))
+        )
 
     def note_start(self) -> None:
-        """Find out where the loop will start. Call it before the hooks for the start of training."""
+        """Find out where the loop will start.
+
+        Call it before the hooks for the start of training.
+        """
         self._until_fetch.close()
         state = self._trainer.state
         self._reached = self._position_after(state.global_step)
@@ -103,7 +132,10 @@ class TrainerLoop:
         return self.listener is not None and self._reached.epoch < self.position.epoch
 
     def next_epoch(self) -> None:
-        """Count the epoch that has ended. Call it after the Trainer has logged, evaluated and saved."""
+        """Count the epoch that has ended.
+
+        Call it after the Trainer has logged, evaluated and saved.
+        """
         if not self.is_catching_up:
             self.position = LoopPosition(self.position.epoch + 1)
         self._reached = LoopPosition(self._reached.epoch + 1)
@@ -158,10 +190,18 @@ class TrainerLoop:
             self._until_fetch.enter_context(LOOP.wrap(type(loader), __iter__=start))
 
     def _batches(self, loader: Any) -> Iterator[Any]:
-        yield from self.listener.batches(loader) if self.listener and self.has_begun else islice(loader, self._skipped, None)
+        yield from (
+            self.listener.batches(loader)
+            if self.listener and self.has_begun
+            else islice(loader, self._skipped, None)
+        )
 
     def _skip_batches(self, skip: Any, dataloader: Any, num_batches: int = 0) -> Any:
-        if not (self.listener and self._is_library_code and dataloader is self._trainer.callback_handler.train_dataloader):
+        if not (
+            self.listener
+            and self._is_library_code
+            and dataloader is self._trainer.callback_handler.train_dataloader
+        ):
             return skip(dataloader, num_batches)
         self._skipped = num_batches
         return dataloader
@@ -175,7 +215,9 @@ class TrainerLoop:
 
     # -- batches
 
-    def _fetch(self, fetch: Any, epoch_iterator: Any, num_batches: int, *args: Any, **options: Any) -> Any:
+    def _fetch(
+        self, fetch: Any, epoch_iterator: Any, num_batches: int, *args: Any, **options: Any
+    ) -> Any:
         self._until_fetch.close()
         self._check_iterator(epoch_iterator)
         if self.listener:
@@ -197,7 +239,10 @@ class TrainerLoop:
         window = fetch(epoch_iterator, num_batches, *args, **options)
         if window[0]:
             if self._reached.batches != self.position.batches:
-                self.listener.warn("the Trainer's count of windows", "Return num_batches batches from get_batch_samples")
+                self.listener.warn(
+                    "the Trainer's count of windows",
+                    "Return num_batches batches from get_batch_samples",
+                )
             self._reached.batches += self._window
             self._is_empty = False
             self._prepare_batch()
@@ -211,7 +256,10 @@ class TrainerLoop:
             return
         if self.has_begun:
             if iterator is not self._iterator:
-                self.listener.warn("the position in a loader that replaces the Trainer's", "Keep one loader for all epochs")
+                self.listener.warn(
+                    "the position in a loader that replaces the Trainer's",
+                    "Keep one loader for all epochs",
+                )
         elif iterator is self._iterator:
             self.has_begun = True
             self.listener.begin()
@@ -219,16 +267,25 @@ class TrainerLoop:
             self.release()
 
     def _allow_empty_epoch(self) -> None:
-        """Keep the loop from warning about an epoch without batches, and from ending training after it."""
+        """Keep the loop from warning about an epoch without batches, and from ending training after
+        it.
+        """
         control = self._trainer.control
         self._until_epoch_end.close()
-        self._until_epoch_end.callback(setattr, control, "should_training_stop", control.should_training_stop)
+        self._until_epoch_end.callback(
+            setattr, control, "should_training_stop", control.should_training_stop
+        )
         self._until_epoch_end.enter_context(LOOP.replace(library.logger, disabled=True))
 
     def _prepare_batch(self) -> None:
-        """Make the loop update after the last batch of a partial epoch. It then calls on_step_begin at once, where we undo this."""
+        """Make the loop update after the last batch of a partial epoch.
+
+        It then calls on_step_begin at once, where we undo this.
+        """
         if self._is_partial and self.position.batches + 1 == self._length:
-            self._until_batch.enter_context(LOOP.replace(self._trainer.args, gradient_accumulation_steps=1))
+            self._until_batch.enter_context(
+                LOOP.replace(self._trainer.args, gradient_accumulation_steps=1)
+            )
 
     def _begin_step(self, notify: Any, args: Any, state: Any, control: Any, **options: Any) -> Any:
         self._until_batch.close()
@@ -253,5 +310,8 @@ class TrainerLoop:
             if self._is_partial:
                 state.epoch = epoch
             elif not math.isclose(state.epoch, epoch):
-                self.listener.warn("the Trainer's own count of batches", "Give its loader the same length in each epoch")
+                self.listener.warn(
+                    "the Trainer's own count of batches",
+                    "Give its loader the same length in each epoch",
+                )
         return notify(args, state, control, **options)

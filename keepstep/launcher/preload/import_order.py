@@ -1,6 +1,8 @@
-"""Notices in a rank that a preload has missed a variable, because the program sets it before its own import of that library.
+"""Notices in a rank that a preload has missed a variable, because the program sets it before its
+own import of that library.
 
-The program's source does not show what Hydra or an installed package sets. So we compare the variables when the program gets to the import.
+The program's source does not show what Hydra or an installed package sets. So we compare the
+variables when the program gets to the import.
 """
 
 from __future__ import annotations
@@ -28,11 +30,20 @@ def _variables() -> dict[str, str]:
 
 
 class ImportWatch:
-    """``reads``: the variables that each preloaded name has read. ``missed`` gets the variable and the imported name."""
+    """``reads``: the variables that each preloaded name has read.
 
-    def __init__(self, reads: Mapping[str, Collection[str]], missed: Callable[[str, str], None]) -> None:
-        frameworks = {name for names in READ_AT_IMPORT.values() for name in names if name in sys.modules} - {"numpy"}
-        self._prefixes = tuple(prefix for prefix, names in READ_AT_IMPORT.items() if frameworks.intersection(names))
+    ``missed`` gets the variable and the imported name.
+    """
+
+    def __init__(
+        self, reads: Mapping[str, Collection[str]], missed: Callable[[str, str], None]
+    ) -> None:
+        frameworks = {
+            name for names in READ_AT_IMPORT.values() for name in names if name in sys.modules
+        } - {"numpy"}
+        self._prefixes = tuple(
+            prefix for prefix, names in READ_AT_IMPORT.items() if frameworks.intersection(names)
+        )
         self._frameworks = frameworks
         self._awaited = dict(reads)
         self._missed = missed
@@ -49,7 +60,13 @@ class ImportWatch:
         def watched(name: str, *args: Any, **keywords: Any) -> Any:
             members, level = args[2:] if len(args) == 4 else ((), 0)
             if not level:
-                self._reach({name, name.partition(".")[0], *(f"{name}.{member}" for member in members or ())})
+                self._reach(
+                    {
+                        name,
+                        name.partition(".")[0],
+                        *(f"{name}.{member}" for member in members or ()),
+                    }
+                )
             if not (self._awaited or self._frameworks):
                 undo.close()
             try:
@@ -60,7 +77,9 @@ class ImportWatch:
                 raise
 
         # Warnings, logging and torch.compile skip frames with such a name.
-        watched.__code__ = watched.__code__.replace(co_filename="<frozen importlib._bootstrap, watched by KeepStep>")
+        watched.__code__ = watched.__code__.replace(
+            co_filename="<frozen importlib._bootstrap, watched by KeepStep>"
+        )
         undo = IMPORT_ORDER.replace(owner, **{attribute: wraps(original)(watched)})
 
     def _reach(self, names: set[str]) -> None:
@@ -70,7 +89,12 @@ class ImportWatch:
         # Libraries share modules, and only the first preload shows what those read.
         read = set[str]().union(*self._awaited.values()) if libraries else set()
         prefixes = self._prefixes if self._frameworks and not has_joined() else ()
-        self._frameworks, self._awaited = set(), {name: each for name, each in self._awaited.items() if name not in names}
-        for variable in sorted({name for name, _ in _variables().items() ^ self._environment.items()} - _IGNORED):
+        self._frameworks, self._awaited = (
+            set(),
+            {name: each for name, each in self._awaited.items() if name not in names},
+        )
+        for variable in sorted(
+            {name for name, _ in _variables().items() ^ self._environment.items()} - _IGNORED
+        ):
             if variable in read or variable.startswith(prefixes):
                 self._missed(variable, min(reached))

@@ -1,7 +1,9 @@
-"""Preload the known libraries that a program imports on top of its framework, so that restarts do not import them again.
+"""Preload the known libraries that a program imports on top of its framework, so that restarts do
+not import them again.
 
-Libraries read many variables while they are imported, such as HF_HOME. So we preload only those that the program imports before it changes
-its environment or its module path. We also watch each import, and leave a library to the ranks if a fork would get it wrong.
+Libraries read many variables while they are imported, such as HF_HOME. So we preload only those
+that the program imports before it changes its environment or its module path. We also watch each
+import, and leave a library to the ranks if a fork would get it wrong.
 """
 
 from __future__ import annotations
@@ -37,12 +39,31 @@ USED_LATER = {
 DEEPSPEED_PROBE = "deepspeed.ops.__compatible_ops__"
 PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
 # Scripts often set these first, and libraries hardly read them at import.
-HARMLESS = {*READ_LATER, "TOKENIZERS_PARALLELISM", "WANDB_PROJECT", "CUBLAS_WORKSPACE_CONFIG", "XLA_FLAGS"}
+HARMLESS = {
+    *READ_LATER,
+    "TOKENIZERS_PARALLELISM",
+    "WANDB_PROJECT",
+    "CUBLAS_WORKSPACE_CONFIG",
+    "XLA_FLAGS",
+}
 # Prefixes of the variables that only ranks get.
-OF_RANKS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD", "NODE_RANK", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "KEEPSTEP_SHM")
+OF_RANKS = (
+    "RANK",
+    "WORLD_SIZE",
+    "LOCAL_RANK",
+    "LOCAL_WORLD",
+    "NODE_RANK",
+    "GROUP_",
+    "ROLE_",
+    "MASTER_",
+    "TORCHELASTIC_",
+    "KEEPSTEP_SHM",
+)
 # Modules whose ``rank_zero_only.rank`` comes from a variable at import. We correct it in each rank.
 RANK_READERS = {
-    **dict.fromkeys(("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero"), "RANK"),
+    **dict.fromkeys(
+        ("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero"), "RANK"
+    ),
     "torchmetrics.utilities.prints": "LOCAL_RANK",
 }
 # Reads that we cannot watch, by prefix: the framework's own import may load the first module, and
@@ -50,11 +71,17 @@ RANK_READERS = {
 SECRET_READERS = {"HF_ENDPOINT": "huggingface_hub.constants", "FSSPEC_": "fsspec.config"}
 # Generators that an import seeds from the system. They name cache files and runs, so no two
 # processes may share their state.
-GENERATORS = {"datasets.fingerprint": "fingerprint_rng", "wandb.sdk.lib.runid": "_random", "sympy.core.random": "rng"}
+GENERATORS = {
+    "datasets.fingerprint": "fingerprint_rng",
+    "wandb.sdk.lib.runid": "_random",
+    "sympy.core.random": "rng",
+}
 NOT_INHERITED = "which a fork cannot inherit"
 # By preloaded name: the variables that its import has read in this process.
 READS: dict[str, set[str]] = {}
-_SECRET = "{} reads the secret {} at import; if it holds no password, move it from `secrets` to `env`"
+_SECRET = (
+    "{} reads the secret {} at import; if it holds no password, move it from `secrets` to `env`"
+)
 
 
 class UnsafeImportError(Exception):
@@ -62,11 +89,16 @@ class UnsafeImportError(Exception):
 
 
 def find_libraries(
-    program: PythonProgram, loaded: Collection[str], environment: Mapping[str, str], implied: Sequence[str] = ()
+    program: PythonProgram,
+    loaded: Collection[str],
+    environment: Mapping[str, str],
+    implied: Sequence[str] = (),
 ) -> list[str]:
     """Return the dotted names to preload, in the program's order.
 
-    ``loaded``: names of the launcher's modules. ``implied``: modules that the program's libraries import later."""
+    ``loaded``: names of the launcher's modules. ``implied``: modules that the program's libraries
+    import later.
+    """
     known = {name for framework, names in KNOWN.items() if framework in loaded for name in names}
     if not known:
         return []
@@ -82,7 +114,9 @@ def find_libraries(
         if kind in IMPORTS and name not in PATCH_LATER_IMPORTS:
             if _library(str(value)) in known:
                 (late if kind == "late import" else found).append(str(value))
-        elif name not in HARMLESS and not (name in environment and (kind == "default" or environment[name] == value)):
+        elif name not in HARMLESS and not (
+            name in environment and (kind == "default" or environment[name] == value)
+        ):
             return list(dict.fromkeys(found))
     # Else we have not read the code that trains.
     return list(dict.fromkeys([*found, *late, *(implied if found or late else ())]))
@@ -94,20 +128,35 @@ def _installed_module(program: PythonProgram, known: Collection[str]) -> Path | 
     if program.kind != "module" or package not in known or not (spec := find_spec(package)):
         return None
     paths = (Path(folder, *rest) for folder in spec.submodule_search_locations or ())
-    return next((file for path in paths for file in (path / "__main__.py", path.with_suffix(".py")) if file.is_file()), None)
+    return next(
+        (
+            file
+            for path in paths
+            for file in (path / "__main__.py", path.with_suffix(".py"))
+            if file.is_file()
+        ),
+        None,
+    )
 
 
 def _library(name: str) -> str:
     return ".".join(name.split(".")[: 2 if name.startswith("keepstep.") else 1])
 
 
-def preload_libraries(program: PythonProgram, names: Sequence[str], secrets: Collection[str], careful: bool) -> dict[str, str]:
-    """Import the result of ``find_libraries``. Return those that are left to the ranks, each with the reason. Raises UnsafeImport.
+def preload_libraries(
+    program: PythonProgram, names: Sequence[str], secrets: Collection[str], careful: bool
+) -> dict[str, str]:
+    """Import the result of ``find_libraries``.
 
-    ``secrets``: names of the job's secrets. ``careful``: try each library in a fork first."""
+    Return those that are left to the ranks, each with the reason. Raises UnsafeImport.
+
+    ``secrets``: names of the job's secrets. ``careful``: try each library in a fork first.
+    """
     left: dict[str, str] = {}
     sys.argv = list(program.argv)  # torchtitan, for one, takes its arguments at import
-    for library, group in chain(groupby(names, _library), groupby(_find_deferred_imports(), _library)):
+    for library, group in chain(
+        groupby(names, _library), groupby(_find_deferred_imports(), _library)
+    ):
         if library in left or find_spec(library) is None:  # the program may not need it
             continue
         # Otherwise torch.cuda.is_available() breaks CUDA in forks.
@@ -134,7 +183,10 @@ def _find_deferred_imports() -> Iterator[str]:
 
 
 def _load(names: list[str], folders: list[str], secrets: Collection[str]) -> str | None:
-    """Import the names. Return what forks would get wrong now, as part of a sentence; None if nothing."""
+    """Import the names.
+
+    Return what forks would get wrong now, as part of a sentence; None if nothing.
+    """
     threads = threading.active_count()
     read: list[tuple[str, set[str]]] = []
     try:
@@ -151,13 +203,20 @@ def _load(names: list[str], folders: list[str], secrets: Collection[str]) -> str
     for variable, modules in read:
         if variable in secrets:
             return _SECRET.format(min(modules), variable)
-        if variable.startswith(OF_RANKS) and variable not in os.environ and (readers := modules - RANK_READERS.keys()):
+        if (
+            variable.startswith(OF_RANKS)
+            and variable not in os.environ
+            and (readers := modules - RANK_READERS.keys())
+        ):
             return f"{min(readers)} reads {variable} at import, which only ranks have"
     return find_missed_secret(secrets) or find_shadowed_module(folders, sys.modules)
 
 
 def _import(name: str) -> None:
-    """Import a module or a name in one, if it exists. Many libraries load their parts on first use."""
+    """Import a module or a name in one, if it exists.
+
+    Many libraries load their parts on first use.
+    """
     parent, _, last = name.rpartition(".")
     try:
         __import__(parent, fromlist=[last]) if parent else importlib.import_module(name)
@@ -170,7 +229,15 @@ def _import(name: str) -> None:
 def find_missed_secret(names: Collection[str]) -> str | None:
     """Return which loaded module would have read one of these secrets, as part of a sentence."""
     loaded = {prefix: module for prefix, module in SECRET_READERS.items() if module in sys.modules}
-    return next((_SECRET.format(module, name) for name in names for prefix, module in loaded.items() if name.startswith(prefix)), None)
+    return next(
+        (
+            _SECRET.format(module, name)
+            for name in names
+            for prefix, module in loaded.items()
+            if name.startswith(prefix)
+        ),
+        None,
+    )
 
 
 def set_library_ranks() -> None:

@@ -25,12 +25,19 @@ _WHOLE_ARGV = f"{ARGV}[:]"
 
 
 def argv_variables(argv: list[str]) -> dict[str, str]:
-    """Return what an import can learn from ``sys.argv``, by the names that ``record_environment_reads`` uses."""
-    return {ARGV: repr(argv[1:]), _SCRIPT: repr(argv[:1]), _WHOLE_ARGV: repr(argv)} | {f"{word!r} in {ARGV}": "" for word in argv}
+    """Return what an import can learn from ``sys.argv``, by the names that
+    ``record_environment_reads`` uses.
+    """
+    return {ARGV: repr(argv[1:]), _SCRIPT: repr(argv[:1]), _WHOLE_ARGV: repr(argv)} | {
+        f"{word!r} in {ARGV}": "" for word in argv
+    }
 
 
 def call_in_fork(function: Callable[[], T], crashed: str) -> T | str:
-    """Call ``function`` in a fork and return its result, which must fit JSON. Return ``crashed`` if there is none."""
+    """Call ``function`` in a fork and return its result, which must fit JSON.
+
+    Return ``crashed`` if there is none.
+    """
     # Unlike a pipe, it needs no wait for what the fork leaves running.
     with _open_memory_file() as file:
         sys.stdout.flush()
@@ -55,9 +62,11 @@ def _open_memory_file() -> IO[str]:
 
 @contextlib.contextmanager
 def record_environment_reads() -> Iterator[dict[str, set[str]]]:
-    """Yield the names that Python code looks up in ``os.environ``, each with the modules whose import does that.
+    """Yield the names that Python code looks up in ``os.environ``, each with the modules whose
+    import does that.
 
-    ARGV is among them if the code takes arguments from ``sys.argv``."""
+    ARGV is among them if the code takes arguments from ``sys.argv``.
+    """
     read: dict[str, set[str]] = {}
     kind: Any = type(os.environ)
     original = kind.__getitem__
@@ -109,7 +118,10 @@ def find_classes() -> dict[int, type]:
 
 
 def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
-    """Yield each object that refers to paths below these folders, with those paths. They may be part of a text, such as a URL."""
+    """Yield each object that refers to paths below these folders, with those paths.
+
+    They may be part of a text, such as a URL.
+    """
     objects = gc.get_objects()
     seen = set()
     whole_paths = [one for one in objects if type(one) is PosixPath]
@@ -128,5 +140,7 @@ def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
                 # The collector does not list containers that have only plain values.
                 objects.append(one)
         for holder in batch if found else ():
-            if id(holder) not in skipped and (paths := [one for one in gc.get_referents(holder) if id(one) in found]):
+            if id(holder) not in skipped and (
+                paths := [one for one in gc.get_referents(holder) if id(one) in found]
+            ):
                 yield holder, paths

@@ -1,7 +1,8 @@
 """Find out whether this process has started a device. If it has, its forks cannot use any.
 
-The check never starts a device itself: it imports nothing, and asks only what is loaded already. Run it in the process that did the import,
-because a driver reports "not started" in a fork. Counting GPUs through NVML starts nothing, so it does not count.
+The check never starts a device itself: it imports nothing, and asks only what is loaded already.
+Run it in the process that did the import, because a driver reports "not started" in a fork.
+Counting GPUs through NVML starts nothing, so it does not count.
 """
 
 from __future__ import annotations
@@ -20,8 +21,13 @@ from keepstep.patches.python import JAX_STARTED, TENSORFLOW_STARTED, TORCH_START
 
 
 def find_started_device(vendors: Iterable[GpuVendor] = VENDORS) -> str | None:
-    """Return what has started, as part of a sentence, such as "the GPU driver"; None if forks can use devices."""
-    if any(_has_open_file(vendor.runtime_file) if vendor.runtime_file else _driver_answers(vendor) for vendor in vendors):
+    """Return what has started, as part of a sentence, such as "the GPU driver"; None if forks can
+    use devices.
+    """
+    if any(
+        _has_open_file(vendor.runtime_file) if vendor.runtime_file else _driver_answers(vendor)
+        for vendor in vendors
+    ):
         return "the GPU driver"
     for name, (what, patch, has_started) in _FRAMEWORKS.items():
         # A job's runtime may have any version of its framework.
@@ -32,7 +38,10 @@ def find_started_device(vendors: Iterable[GpuVendor] = VENDORS) -> str | None:
 
 
 def _driver_answers(vendor: GpuVendor) -> bool:
-    """The frameworks' own flags miss a lot. For example, ``torch.cuda.is_available()`` starts the driver, but not ``torch.cuda``."""
+    """The frameworks' own flags miss a lot.
+
+    For example, ``torch.cuda.is_available()`` starts the driver, but not ``torch.cuda``.
+    """
     library, _, function, _ = vendor.driver
     try:
         query = getattr(ctypes.CDLL(library, os.RTLD_NOLOAD), function)
@@ -50,16 +59,30 @@ def _has_open_file(file: str) -> bool:
 
 
 def _torch_has_started(torch: Any) -> bool:
-    """We look for the modules of devices, because ``torch.accelerator`` starts the driver in older versions."""
-    modules = [value for value in list(vars(torch).values()) if "_is_in_bad_fork" in getattr(value, "__dict__", ())]
-    return any(getattr(module, flag, bool)() for module in modules for flag in ("is_initialized", "_is_in_bad_fork"))
+    """We look for the modules of devices, because ``torch.accelerator`` starts the driver in older
+    versions.
+    """
+    modules = [
+        value
+        for value in list(vars(torch).values())
+        if "_is_in_bad_fork" in getattr(value, "__dict__", ())
+    ]
+    return any(
+        getattr(module, flag, bool)()
+        for module in modules
+        for flag in ("is_initialized", "_is_in_bad_fork")
+    )
 
 
 # By the module that has the state. JAX and TensorFlow count on CPUs too: a fork lacks their
 # threads, and cannot join a group anymore.
 _FRAMEWORKS: dict[str, tuple[str, LibraryPatch, Callable[[Any], bool]]] = {
     "torch": ("PyTorch's accelerator", TORCH_STARTED, _torch_has_started),
-    "jax._src.xla_bridge": ("JAX's devices", JAX_STARTED, lambda bridge: bridge.backends_are_initialized()),
+    "jax._src.xla_bridge": (
+        "JAX's devices",
+        JAX_STARTED,
+        lambda bridge: bridge.backends_are_initialized(),
+    ),
     "tensorflow.python.eager.context": (
         "TensorFlow's devices",
         TENSORFLOW_STARTED,

@@ -1,4 +1,8 @@
-"""Decide whether a job's launcher may be a fork of a warm launcher, and which warm launchers a node keeps. PURE."""
+"""Decide whether a job's launcher may be a fork of a warm launcher, and which warm launchers a node
+keeps.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,18 @@ READ_EARLY = (
 MAY_DIFFER = (THREADS, "TMPDIR", *NO_GPUS)
 # Libraries read these in native code, in a subprocess or by a scan of all variables, so we do not
 # see it.
-READ_BY_LIBRARIES = ("FSSPEC_", "ARROW_", "JE_", "MIMALLOC_", "RUST_", "RAYON_", "TRITON_", "PATH", "HOME", *NO_GPUS)
+READ_BY_LIBRARIES = (
+    "FSSPEC_",
+    "ARROW_",
+    "JE_",
+    "MIMALLOC_",
+    "RUST_",
+    "RAYON_",
+    "TRITON_",
+    "PATH",
+    "HOME",
+    *NO_GPUS,
+)
 JOB_MARKS = ("KEEPSTEP_GROUP", "KEEPSTEP_AGENT_PID")  # a process with these ends with its job
 # Of a machine's memory, for all warm launchers of a node.
 BUDGET_SHARE = 0.1
@@ -35,43 +50,81 @@ ROOMY_MEMORY_PERCENT = 75
 SHORT_MEMORY_PERCENT = 90
 
 
-def find_refusal_reason(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[str] = ()) -> str | None:
-    """Return why a job cannot use a warm launcher that has imported without a job; None if it can. Never shows a value.
+def find_refusal_reason(
+    job: Mapping[str, str], warm: Mapping[str, str], read: Collection[str] = ()
+) -> str | None:
+    """Return why a job cannot use a warm launcher that has imported without a job; None if it can.
 
-    ``job``, ``warm``: the environments of the two launchers. ``read``: variables that the warm launcher saw its imports read."""
+    Never shows a value.
+
+    ``job``, ``warm``: the environments of the two launchers. ``read``: variables that the warm
+    launcher saw its imports read.
+    """
     if job.get(OPTIONAL_PATCHES_VARIABLE) == "0":
-        return f"{OPTIONAL_PATCHES_VARIABLE} is 0, and warm launchers have applied these patches already"
-    different = sorted(name for name in {*job, *warm} if job.get(name) != warm.get(name) and name not in MAY_DIFFER)
+        return (
+            f"{OPTIONAL_PATCHES_VARIABLE} is 0, and warm launchers have applied these patches "
+            "already"
+        )
+    different = sorted(
+        name for name in {*job, *warm} if job.get(name) != warm.get(name) and name not in MAY_DIFFER
+    )
     early = [name for name in different if name.startswith(READ_EARLY) or name in read]
     if early:
-        return f"{', '.join(early[:5])} must be set before the import; to start faster, move that from the job's `env` to the nodes"
+        return (
+            f"{', '.join(early[:5])} must be set before the import; "
+            "to start faster, move that from the job's `env` to the nodes"
+        )
     threads = job.get(THREADS, "")
     if not (threads.isascii() and threads.isdecimal() and len(threads) < 5 and int(threads) > 0):
         return f"{THREADS} is not a single number from 1 to 9999"
-    if job.get("PYTHONPATH") and not all(folder.startswith("/") for folder in job["PYTHONPATH"].split(":")):
-        return "the node's PYTHONPATH has a relative or empty entry, which depends on the job's folder"
+    if job.get("PYTHONPATH") and not all(
+        folder.startswith("/") for folder in job["PYTHONPATH"].split(":")
+    ):
+        return (
+            "the node's PYTHONPATH has a relative or empty entry, which depends on the job's folder"
+        )
     return None
 
 
 def find_differing_variables(
-    job: Mapping[str, str], first: Mapping[str, str], read: Collection[str], of_script: Collection[str]
+    job: Mapping[str, str],
+    first: Mapping[str, str],
+    read: Collection[str],
+    of_script: Collection[str],
 ) -> list[str]:
     """Return the variables that keep a job from using what was imported for the ``first`` job.
 
-    We do not see what native code or a subprocess reads. So only our own variables and the values of those ``of_script`` may differ.
-    GPUs and threads count too, because libraries remember them."""
+    We do not see what native code or a subprocess reads. So only our own variables and the values
+    of those ``of_script`` may differ. GPUs and threads count too, because libraries remember them.
+    """
     different = {name for name, _ in job.items() ^ first.items()} - {"TMPDIR"}
-    explained = {name for name in different if name.startswith("KEEPSTEP_")} | (job.keys() & first.keys() & set(of_script))
+    explained = {name for name in different if name.startswith("KEEPSTEP_")} | (
+        job.keys() & first.keys() & set(of_script)
+    )
     unseen = (*READ_EARLY, *READ_BY_LIBRARIES, OPTIONAL_PATCHES_VARIABLE)
-    return sorted(name for name in different if name in read or name not in explained or name.startswith(unseen))
+    return sorted(
+        name
+        for name in different
+        if name in read or name not in explained or name.startswith(unseen)
+    )
 
 
 def find_argument_variables(
-    job: Mapping[str, str], first: Mapping[str, str], command: Sequence[str], first_command: Sequence[str]
+    job: Mapping[str, str],
+    first: Mapping[str, str],
+    command: Sequence[str],
+    first_command: Sequence[str],
 ) -> set[str]:
-    """Return the variables that change together with an argument, as LR does in a sweep with ``--lr $LR``."""
+    """Return the variables that change together with an argument, as LR does in a sweep with
+    ``--lr $LR``.
+    """
     changed = [(old, new) for old, new in zip(first_command, command, strict=False) if old != new]
-    return {name for name in job.keys() & first.keys() for old, new in changed if old.replace(first[name], job[name]) == new}
+    return {
+        name
+        for name in job.keys() & first.keys()
+        for old, new in changed
+        if old.replace(first[name], job[name]) == new
+    }
 
 
 def import_environment(job: Mapping[str, str], tmp: str) -> dict[str, str]:
@@ -80,16 +133,21 @@ def import_environment(job: Mapping[str, str], tmp: str) -> dict[str, str]:
 
 
 def find_unusable_reason(framework: str, read: Collection[str]) -> str | None:
-    """Return why no job can use a warm launcher whose imports have ``read`` these variables; None if jobs can.
+    """Return why no job can use a warm launcher whose imports have ``read`` these variables; None
+    if jobs can.
 
-    It sees all GPUs of its node, so a number of GPUs that it remembers would be wrong for a job."""
+    It sees all GPUs of its node, so a number of GPUs that it remembers would be wrong for a job.
+    """
     name = next((name for name in NO_GPUS if name in read), None)
     return name and f"a plugin reads {name} while {framework} loads, and each job has other GPUs"
 
 
 @dataclass(frozen=True)
 class WarmLauncherState:
-    """A running warm launcher. ``used_at``: Unix time of its start or its last fork. ``importing_s``: 0 once it is ready."""
+    """A running warm launcher.
+
+    ``used_at``: Unix time of its start or its last fork. ``importing_s``: 0 once it is ready.
+    """
 
     framework: str
     used_at: float
@@ -99,11 +157,16 @@ class WarmLauncherState:
 
 
 def choose_launchers_to_end(
-    running: Sequence[WarmLauncherState], allowed: Collection[str], machine_bytes: int, memory_percent: float
+    running: Sequence[WarmLauncherState],
+    allowed: Collection[str],
+    machine_bytes: int,
+    memory_percent: float,
 ) -> list[WarmLauncherState]:
-    """Return the warm launchers that must end. Those that were used last stay, as far as they fit the budget.
+    """Return the warm launchers that must end.
 
-    The Unix user that takes the most memory gives way first, so no project can push out the others."""
+    Those that were used last stay, as far as they fit the budget. The Unix user that takes the most
+    memory gives way first, so no project can push out the others.
+    """
     if memory_percent >= SHORT_MEMORY_PERCENT:
         return list(running)
     room = max(LEAST_BUDGET_BYTES, BUDGET_SHARE * machine_bytes)
@@ -112,7 +175,9 @@ def choose_launchers_to_end(
     for one in running:
         used[one.uid] += one.resident_bytes
     # A job awaits an import.
-    for one in sorted(running, key=lambda one: (-used[one.uid], one.importing_s > 0, one.used_at), reverse=True):
+    for one in sorted(
+        running, key=lambda one: (-used[one.uid], one.importing_s > 0, one.used_at), reverse=True
+    ):
         if one.framework not in allowed or one.importing_s > STUCK_S or one.resident_bytes > room:
             ended.append(one)
         else:
@@ -121,9 +186,21 @@ def choose_launchers_to_end(
 
 
 def choose_framework_to_warm(
-    wanted: Sequence[str], ready: Mapping[str, bool], has_jobs: bool, cpu_percent: float, memory_percent: float
+    wanted: Sequence[str],
+    ready: Mapping[str, bool],
+    has_jobs: bool,
+    cpu_percent: float,
+    memory_percent: float,
 ) -> str | None:
-    """Return the framework to import before a job asks for it: one at a time, on an idle machine. ``ready``: by running launcher."""
-    if has_jobs or cpu_percent >= QUIET_CPU_PERCENT or memory_percent >= ROOMY_MEMORY_PERCENT or not all(ready.values()):
+    """Return the framework to import before a job asks for it: one at a time, on an idle machine.
+
+    ``ready``: by running launcher.
+    """
+    if (
+        has_jobs
+        or cpu_percent >= QUIET_CPU_PERCENT
+        or memory_percent >= ROOMY_MEMORY_PERCENT
+        or not all(ready.values())
+    ):
         return None
     return next((name for name in wanted if name not in ready), None)

@@ -1,17 +1,23 @@
-"""The warm launcher: it holds imports, and forks the launcher of each job that asks and fits. It belongs to no job.
+"""The warm launcher: it holds imports, and forks the launcher of each job that asks and fits.
+
+It belongs to no job.
 
     warm launcher → reaper → the job's launcher → ranks
 
-- A base launcher imports only a framework. It forks before it reads a request, so it never holds anything of a job.
-- If the job has libraries, that fork imports them and stays as a warm launcher of the job's project. For a job that cannot use the base
-  launcher, a new interpreter does so.
+- A base launcher imports only a framework. It forks before it reads a request, so it never holds
+  anything of a job.
+- If the job has libraries, that fork imports them and stays as a warm launcher of the job's
+  project. For a job that cannot use the base launcher, a new interpreter does so.
 - Its forks do not need it. It can die, freeze or be replaced while they run.
-- If its import starts a device, or a base launcher's looks at the visible GPUs, it leaves the reason in its folder and exits.
-- The reaper does what an agent does for a launcher of its own: it collects the exit code and ends all orphans.
+- If its import starts a device, or a base launcher's looks at the visible GPUs, it leaves the
+  reason in its folder and exits.
+- The reaper does what an agent does for a launcher of its own: it collects the exit code and ends
+  all orphans.
 
-On each connection, the agent sends StartLauncher. It gets LauncherRefused or LauncherForked, sends the launcher's socket, and at last gets
-LauncherExited. The socket comes late, so that an agent that has stopped waiting can give it to another launcher.
-A fork that stays answers LauncherImporting instead.
+On each connection, the agent sends StartLauncher. It gets LauncherRefused or LauncherForked, sends
+the launcher's socket, and at last gets LauncherExited. The socket comes late, so that an agent that
+has stopped waiting can give it to another launcher. A fork that stays answers LauncherImporting
+instead.
 """
 
 from __future__ import annotations
@@ -34,7 +40,12 @@ from typing import NoReturn
 
 from keepstep.command.translation import BadCommand
 from keepstep.launcher.container import add_container_variables
-from keepstep.launcher.launcher import find_cold_reason, find_job_libraries, find_preload_problem, run_launcher
+from keepstep.launcher.launcher import (
+    find_cold_reason,
+    find_job_libraries,
+    find_preload_problem,
+    run_launcher,
+)
 from keepstep.launcher.preload.libraries import READS, UnsafeImportError
 from keepstep.launcher.rank_process import reset_signals
 from keepstep.launcher.warm.imports import ForkRefusedError, WarmImports, initial_environment
@@ -78,7 +89,9 @@ def short_socket_path(home: Path) -> Iterator[str]:
 
 
 def is_same_user(connection: socket.socket) -> bool:
-    _, uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    _, uid, _ = struct.unpack(
+        "iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    )
     return bool(uid == os.geteuid())
 
 
@@ -93,7 +106,11 @@ def make_home(home: Path) -> None:
 
 
 def main() -> None:
-    """Run a warm launcher. Its input is the LauncherConfig of the job whose variables and folder it has, or empty for a base launcher."""
+    """Run a warm launcher.
+
+    Its input is the LauncherConfig of the job whose variables and folder it has, or empty for a
+    base launcher.
+    """
     home = Path(sys.argv[2])
     framework = framework_of_home(home)
     config = sys.stdin.buffer.read()
@@ -150,7 +167,9 @@ def _has_libraries(config: LauncherConfig) -> bool:
     return False
 
 
-def _add_libraries(home: Path, imports: WarmImports, env: dict[str, str], config: LauncherConfig) -> None:
+def _add_libraries(
+    home: Path, imports: WarmImports, env: dict[str, str], config: LauncherConfig
+) -> None:
     try:
         imports.add_libraries(env, config, careful=(home / CAREFUL).exists())
     except UnsafeImportError:
@@ -161,7 +180,9 @@ def _add_libraries(home: Path, imports: WarmImports, env: dict[str, str], config
     write_atomically(home / LIBRARIES, " ".join(name for name in READS if "." not in name).encode())
 
 
-def _fork_launcher(agent: socket.socket, imports: WarmImports, request: StartLauncher, in_use: int) -> None:
+def _fork_launcher(
+    agent: socket.socket, imports: WarmImports, request: StartLauncher, in_use: int
+) -> None:
     """Become the job's reaper, and run its launcher in a fork."""
     with _refuse_on_error(agent):
         _redirect_output(Path(request.errors))
@@ -189,9 +210,11 @@ def _give_up_if(reason: str | None, home: Path) -> None:
 
 
 def _detach(home: Path, agent: socket.socket | None = None) -> tuple[int, int]:
-    """Continue in an orphan that holds the lock. Once any process holds it, the first process tells ``agent`` and exits.
+    """Continue in an orphan that holds the lock.
 
-    Returns the descriptors of that lock and of one that keeps the folder from being removed, which reapers inherit."""
+    Once any process holds it, the first process tells ``agent`` and exits. Returns the descriptors
+    of that lock and of one that keeps the folder from being removed, which reapers inherit.
+    """
     wait_end, done_end = os.pipe()
     if os.fork():
         os.close(done_end)
@@ -215,10 +238,12 @@ def _detach(home: Path, agent: socket.socket | None = None) -> tuple[int, int]:
 
 
 def _serve(home: Path, imports: WarmImports) -> tuple[socket.socket, bool]:
-    """Fork for each connection. Each fork returns with its connection and whether the imports are outdated.
+    """Fork for each connection.
 
-    A job's own code must run again for each launcher, so imports that hold some serve only once. Then this process takes the fork's place:
-    if it exited, a container would end the fork as an orphan."""
+    Each fork returns with its connection and whether the imports are outdated. A job's own code
+    must run again for each launcher, so imports that hold some serve only once. Then this process
+    takes the fork's place: if it exited, a container would end the fork as an orphan.
+    """
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         with short_socket_path(home) as path:
@@ -241,7 +266,10 @@ def _serve(home: Path, imports: WarmImports) -> tuple[socket.socket, bool]:
 
 
 def _wait_for_agent(home: Path, listener: socket.socket) -> bool:
-    """Return whether an agent has connected within PACKAGE_CHECK_S. Exit when the last of our nodes has ended."""
+    """Return whether an agent has connected within PACKAGE_CHECK_S.
+
+    Exit when the last of our nodes has ended.
+    """
     deadline = time.monotonic() + PACKAGE_CHECK_S
     while (left_s := deadline - time.monotonic()) > 0:
         pids = (int(file.name) for file in home.with_name(RAYLETS).glob("*"))
@@ -270,7 +298,11 @@ def _refuse_on_error(agent: socket.socket) -> Iterator[None]:
     except (ForkRefusedError, OSError, ValueError) as error:
         _send(
             agent,
-            LauncherRefused(str(error) if isinstance(error, ForkRefusedError) else f"the warm launcher cannot prepare a fork: {error}"),
+            LauncherRefused(
+                str(error)
+                if isinstance(error, ForkRefusedError)
+                else f"the warm launcher cannot prepare a fork: {error}"
+            ),
         )
         os._exit(0)
 

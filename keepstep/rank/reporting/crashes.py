@@ -1,4 +1,6 @@
-"""Tells a crash of KeepStep's own code from the errors that it raises on purpose, or that only pass through it."""
+"""Tells a crash of KeepStep's own code from the errors that it raises on purpose, or that only pass
+through it.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +33,16 @@ def is_crash(error: BaseException) -> bool:
     if isinstance(error, PatchMismatch):  # its caller should have stepped down
         return True
     frames = traceback.extract_tb(error.__traceback__)
-    if not frames or not frames[-1].filename.startswith(_PACKAGE) or not isinstance(error, _PROGRAMMING_ERRORS):
+    if (
+        not frames
+        or not frames[-1].filename.startswith(_PACKAGE)
+        or not isinstance(error, _PROGRAMMING_ERRORS)
+    ):
         return False
     line = frames[-1].line or ""
     is_on_purpose = line.startswith("raise")
-    is_forwarded = frames[-1].name in _PROXY_METHODS or _FORWARDED_ARGUMENTS.search(line) is not None
+    is_forwarded = (
+        frames[-1].name in _PROXY_METHODS or _FORWARDED_ARGUMENTS.search(line) is not None
+    )
     is_not_installed = isinstance(error, ModuleNotFoundError) and "." not in (error.name or "")
     return not (is_on_purpose or is_forwarded or is_not_installed)

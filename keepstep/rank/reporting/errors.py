@@ -33,10 +33,15 @@ def write_error(path: Path, report_error: ErrorReport) -> None:
 
 
 def report_error(error: BaseException, facts: str, environment: Mapping[str, str]) -> None:
-    """Report the exception that ended a rank to its agent. ``facts`` is JSON with the rank's ``shm``, ``rank`` and ``cwd``. Its lists
-    ``secret`` and ``doubtful`` name the variables in ``environment`` whose values are masked."""
+    """Report the exception that ended a rank to its agent.
+
+    ``facts`` is JSON with the rank's ``shm``, ``rank`` and ``cwd``. Its lists
+    ``secret`` and ``doubtful`` name the variables in ``environment`` whose values are masked.
+    """
     known = json.loads(facts)
-    mask = SecretMask(*([environment[name] for name in known[kind]] for kind in ("secret", "doubtful")))
+    mask = SecretMask(
+        *([environment[name] for name in known[kind]] for kind in ("secret", "doubtful"))
+    )
     files = NodeFiles(Path(known["shm"]))
     # The folder is gone; the agent still sees the exit code.
     with contextlib.suppress(OSError, ValueError):
@@ -50,7 +55,11 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
         if handled is not None and find_fault(report.message) is None:
             return
         # Frameworks have many words for a missing GPU, and most sound like the user's mistake.
-        if status.first_step_at is None and not isinstance(error, GpusMissing) and (problem := find_node_problem()):
+        if (
+            status.first_step_at is None
+            and not isinstance(error, GpusMissing)
+            and (problem := find_node_problem())
+        ):
             report = replace(report, message=f"{problem}\n{report.message}", is_internal=False)
         earlier = read_error(files.error(known["rank"]))
         if earlier is not None and earlier.is_internal and report.type.endswith(CHILD_FAILED):
@@ -69,35 +78,64 @@ def read_error(path: Path) -> ErrorReport | None:
 
 
 def describe_error(error: BaseException, cwd: str, mask: SecretMask) -> ErrorReport:
-    """Describe an exception. Secrets are masked before the text is cut, because a part of a secret would not be recognized."""
+    """Describe an exception.
+
+    Secrets are masked before the text is cut, because a part of a secret would not be recognized.
+    """
     try:
         text = "".join(traceback.format_exception(error))
     except Exception:  # the user's __str__ or __cause__ may raise
-        text = f"{type(error).__qualname__} (its message cannot be shown)\n" + "".join(traceback.format_tb(error.__traceback__))
+        text = f"{type(error).__qualname__} (its message cannot be shown)\n" + "".join(
+            traceback.format_tb(error.__traceback__)
+        )
     try:
         message = str(error)
     except Exception:
         message = "(no message: __str__ raised an error)"
     kind = type(error)
-    name = kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
+    name = (
+        kind.__qualname__
+        if kind.__module__ in ("builtins", "__main__")
+        else f"{kind.__module__}.{kind.__qualname__}"
+    )
     is_internal = is_crash(error)
     place = _locate_error(error, None if is_internal else cwd)
-    return ErrorReport(name, mask.text(message)[:MESSAGE_CHARACTERS], mask.text(text)[-TRACEBACK_BYTES:], place, is_internal=is_internal)
+    return ErrorReport(
+        name,
+        mask.text(message)[:MESSAGE_CHARACTERS],
+        mask.text(text)[-TRACEBACK_BYTES:],
+        place,
+        is_internal=is_internal,
+    )
 
 
 def describe_crash(error: BaseException) -> ErrorReport:
-    """Describe an exception of KeepStep's own code where secrets are unknown. The agent masks only whole ones, so no message is cut."""
+    """Describe an exception of KeepStep's own code where secrets are unknown.
+
+    The agent masks only whole ones, so no message is cut.
+    """
     name = type(error).__name__
     message = str(error) if len(str(error)) <= MESSAGE_CHARACTERS else "(its message is too long)"
-    frames = "".join(traceback.format_tb(error.__traceback__))[MESSAGE_CHARACTERS - TRACEBACK_BYTES :]
+    frames = "".join(traceback.format_tb(error.__traceback__))[
+        MESSAGE_CHARACTERS - TRACEBACK_BYTES :
+    ]
     text = f"Traceback (most recent call last):\n{frames}{name}: {message}\n"
-    return ErrorReport(name, message, text, _locate_error(error, None), is_internal=not isinstance(error, OSError | MemoryError))
+    return ErrorReport(
+        name,
+        message,
+        text,
+        _locate_error(error, None),
+        is_internal=not isinstance(error, OSError | MemoryError),
+    )
 
 
 def report_crash(error: BaseException) -> None:
     """Leave a crash of any process of this rank for the agent. It counts only if the rank fails."""
     with contextlib.suppress(KeyError, OSError):  # outside of a job, or its files are gone
-        write_error(NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).error(int(os.environ["KEEPSTEP_RANK"])), describe_crash(error))
+        write_error(
+            NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).error(int(os.environ["KEEPSTEP_RANK"])),
+            describe_crash(error),
+        )
 
 
 def _locate_error(error: BaseException, cwd: str | None) -> str:
@@ -105,7 +143,13 @@ def _locate_error(error: BaseException, cwd: str | None) -> str:
     if isinstance(error, SyntaxError) and error.filename:
         return f"{os.path.basename(error.filename)}:{error.lineno}"
     frames = traceback.extract_tb(error.__traceback__)
-    own = [f for f in frames if cwd and os.path.join(cwd, f.filename).startswith(cwd) and "site-packages" not in f.filename]
+    own = [
+        f
+        for f in frames
+        if cwd
+        and os.path.join(cwd, f.filename).startswith(cwd)
+        and "site-packages" not in f.filename
+    ]
     if not frames:
         return "before the first line"
     frame = (own or frames)[-1]

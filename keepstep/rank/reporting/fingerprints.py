@@ -1,7 +1,10 @@
-"""Fingerprints of a rank's state after a step, and the log lines that carry them to ``keepstep study resume``. PURE.
+"""Fingerprints of a rank's state after a step, and the log lines that carry them to
+``keepstep study resume``.
 
-Values whose paths differ only in numbers share one fingerprint, such as ``optimizer/state/*/exp_avg``. So a larger model needs no more
-fingerprints. Each has a hash, which shows whether two states differ, and a count sketch, which shows by how much (Charikar et al., 2002).
+PURE. Values whose paths differ only in numbers share one fingerprint, such as
+``optimizer/state/*/exp_avg``. So a larger model needs no more fingerprints. Each has a hash, which
+shows whether two states differ, and a count sketch, which shows by how much (Charikar et al.,
+2002).
 """
 
 from __future__ import annotations
@@ -61,8 +64,13 @@ class FingerprintLimitError(Exception):
     """A trial logged more than a study compares."""
 
 
-def fingerprint_state(trees: Iterable[tuple[str, Any]], metrics: Mapping[str, float], folders: Sequence[str]) -> StateFingerprints:
-    """Return the fingerprints of named trees and of metrics. Of a text that contains one of ``folders``, only the file name counts."""
+def fingerprint_state(
+    trees: Iterable[tuple[str, Any]], metrics: Mapping[str, float], folders: Sequence[str]
+) -> StateFingerprints:
+    """Return the fingerprints of named trees and of metrics.
+
+    Of a text that contains one of ``folders``, only the file name counts.
+    """
     sums: dict[FingerprintKey, _FingerprintBuilder] = {}
     for name, tree in trees:
         first = len(sums)
@@ -74,15 +82,23 @@ def fingerprint_state(trees: Iterable[tuple[str, Any]], metrics: Mapping[str, fl
                 entry = FingerprintKey(f"{name}/*", entry.kind)
             (sums.get(entry) or sums.setdefault(entry, _FingerprintBuilder(entry.kind))).add(leaf)
     for name, value in metrics.items():
-        sums.setdefault(FingerprintKey(f"metrics/{name}", FingerprintKind.METRIC), _FingerprintBuilder(FingerprintKind.METRIC)).add(value)
+        sums.setdefault(
+            FingerprintKey(f"metrics/{name}", FingerprintKind.METRIC),
+            _FingerprintBuilder(FingerprintKind.METRIC),
+        ).add(value)
     return {entry: total.result() for entry, total in sums.items()}
 
 
 def _leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str, Any]]:
-    """Yield scalars and arrays with their paths, in an order that does not depend on that of the keys."""
+    """Yield scalars and arrays with their paths, in an order that does not depend on that of the
+    keys.
+    """
     node = node.unpack() if type(node) is PackedArrays else node
     if isinstance(node, Mapping):
-        for key, item in sorted(((_strip_folders(str(key), folders), item) for key, item in node.items()), key=lambda pair: pair[0]):
+        for key, item in sorted(
+            ((_strip_folders(str(key), folders), item) for key, item in node.items()),
+            key=lambda pair: pair[0],
+        ):
             yield from _leaves(item, f"{path}/{_VARIABLE.sub('*', key)[:200]}", folders)
     elif isinstance(node, list | tuple):
         for item in node:
@@ -95,7 +111,11 @@ def _leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str,
 
 
 def _strip_folders(text: str, folders: Sequence[str]) -> str:
-    return text.rpartition("/")[2] if any(folder in text for folder in folders) and "/" in text else text
+    return (
+        text.rpartition("/")[2]
+        if any(folder in text for folder in folders) and "/" in text
+        else text
+    )
 
 
 def _json_lines(text: str) -> list[Any]:
@@ -110,7 +130,11 @@ def _kind(leaf: Any) -> FingerprintKind:
         return FingerprintKind.NUMBER if isinstance(leaf, float) else FingerprintKind.DISCRETE
     if "float" not in str(leaf.dtype) and "complex" not in str(leaf.dtype):
         return FingerprintKind.DISCRETE
-    return FingerprintKind.NUMBER if all(length == 1 for length in leaf.shape) else FingerprintKind.ARRAY
+    return (
+        FingerprintKind.NUMBER
+        if all(length == 1 for length in leaf.shape)
+        else FingerprintKind.ARRAY
+    )
 
 
 class _FingerprintBuilder:
@@ -140,15 +164,24 @@ class _FingerprintBuilder:
         if self._kind is FingerprintKind.DISCRETE:
             return
         with np.errstate(all="ignore"):  # the script may have turned warnings into errors
-            values = np.nan_to_num((chunk.real + chunk.imag if chunk.dtype.kind == "c" else chunk).astype(np.float64), nan=LARGEST)
+            values = np.nan_to_num(
+                (chunk.real + chunk.imag if chunk.dtype.kind == "c" else chunk).astype(np.float64),
+                nan=LARGEST,
+            )
         start = self._count % CHUNK
         signs, buckets = (table[start : start + len(values)] for table in _tables())
         self._sketch += np.bincount(buckets, values.clip(-LARGEST, LARGEST) * signs, BUCKETS)
         self._count += len(values)
 
     def result(self) -> ValueFingerprint:
-        sketch = array.array("d", [float(f"{number:.10g}") for number in self._sketch[: self._count]])
-        return ValueFingerprint(self._hash.hexdigest(), sketch, next(iter(self._values)) if len(self._values) == 1 else None)
+        sketch = array.array(
+            "d", [float(f"{number:.10g}") for number in self._sketch[: self._count]]
+        )
+        return ValueFingerprint(
+            self._hash.hexdigest(),
+            sketch,
+            next(iter(self._values)) if len(self._values) == 1 else None,
+        )
 
 
 def _chunks(array: Any) -> Iterator[Any]:
@@ -156,7 +189,9 @@ def _chunks(array: Any) -> Iterator[Any]:
     if is_torch_tensor(array):
         array = array.detach().cpu()
         # NumPy has no bfloat16.
-        array = (array.float() if array.is_floating_point() and array.element_size() < 4 else array).numpy()
+        array = (
+            array.float() if array.is_floating_point() and array.element_size() < 4 else array
+        ).numpy()
     flat = np.ascontiguousarray(array).reshape(-1)
     for start in range(0, len(flat), CHUNK):
         yield flat[start : start + CHUNK]
@@ -164,12 +199,20 @@ def _chunks(array: Any) -> Iterator[Any]:
 
 @cache
 def _tables() -> tuple[Any, Any]:
-    """Return a sign and a bucket for each position. They come from a generator of their own, which leaves the script's alone."""
-    return np.random.RandomState(0).randint(2, size=2 * CHUNK) * 2.0 - 1, np.arange(2 * CHUNK) % BUCKETS
+    """Return a sign and a bucket for each position.
+
+    They come from a generator of their own, which leaves the script's alone.
+    """
+    return np.random.RandomState(0).randint(2, size=2 * CHUNK) * 2.0 - 1, np.arange(
+        2 * CHUNK
+    ) % BUCKETS
 
 
 def format_fingerprints(step: int, state: StateFingerprints) -> Iterator[str]:
-    """Yield log lines of at most LINE_BYTES. Each has the step, the number of entries in all lines, and some of the entries."""
+    """Yield log lines of at most LINE_BYTES.
+
+    Each has the step, the number of entries in all lines, and some of the entries.
+    """
     batches: list[list[str]] = [[]]
     for entry, fingerprint in state.items():
         text = json.dumps([*entry, *fingerprint], separators=(",", ":"), default=list)
@@ -181,9 +224,11 @@ def format_fingerprints(step: int, state: StateFingerprints) -> Iterator[str]:
 
 
 def parse_fingerprints(log: str, limit: int = MAX_FINGERPRINTS) -> dict[int, StateFingerprints]:
-    """Return the states in the log of one rank and generation, by step. Leave out steps whose lines are damaged or missing.
+    """Return the states in the log of one rank and generation, by step.
 
-    Raises TooManyFingerprints if it has more than ``limit`` of them, or of their lines."""
+    Leave out steps whose lines are damaged or missing. Raises TooManyFingerprints if it has more
+    than ``limit`` of them, or of their lines.
+    """
     if log.count(MARK) > limit:
         raise FingerprintLimitError
     states: dict[int, StateFingerprints] = {}
@@ -204,8 +249,17 @@ def parse_fingerprints(log: str, limit: int = MAX_FINGERPRINTS) -> dict[int, Sta
     return {step: states[step] for step, size in sizes.items() if len(states[step]) == size}
 
 
-def _read_row(path: Any, kind: Any, digest: Any, sketch: Any, value: Any) -> tuple[FingerprintKey, ValueFingerprint]:
+def _read_row(
+    path: Any, kind: Any, digest: Any, sketch: Any, value: Any
+) -> tuple[FingerprintKey, ValueFingerprint]:
     """Check the types, because the script can write anything into its log."""
-    if not (isinstance(path, str) and isinstance(digest, str) and isinstance(value, str | None) and len(sketch) <= BUCKETS):
+    if not (
+        isinstance(path, str)
+        and isinstance(digest, str)
+        and isinstance(value, str | None)
+        and len(sketch) <= BUCKETS
+    ):
         raise ValueError("not a fingerprint")
-    return FingerprintKey(path, FingerprintKind(kind)), ValueFingerprint(digest, array.array("d", sketch), value)
+    return FingerprintKey(path, FingerprintKind(kind)), ValueFingerprint(
+        digest, array.array("d", sketch), value
+    )

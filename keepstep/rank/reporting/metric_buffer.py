@@ -1,7 +1,9 @@
-"""The metric buffer: a ring in shared memory that holds every value of the first or the last rank until its agent has stored it.
+"""The metric buffer: a ring in shared memory that holds every value of the first or the last rank
+until its agent has stored it.
 
-Each generation has its own file, which outlives both rank and agent. The rank publishes a step by raising WRITTEN after the step's last
-value, so a kill never leaves half a step. It never overwrites values that the agent has not freed, and it never waits.
+Each generation has its own file, which outlives both rank and agent. The rank publishes a step by
+raising WRITTEN after the step's last value, so a kill never leaves half a step. It never overwrites
+values that the agent has not freed, and it never waits.
 """
 
 from __future__ import annotations
@@ -26,18 +28,35 @@ FIRST_STEP, NAMES, WRITTEN, FREED = range(4)  # words of the header; only the ag
 VALUES_AT = HEADER.size + MAX_NAMES * NAME.size
 
 WARNINGS = {
-    "names": f"The metric history holds {MAX_NAMES} names of up to {MAX_NAME_BYTES} bytes, so it leaves out some metrics. Pass fewer or"
-    " shorter names to run.step",
-    "full": "Storage does not accept metrics as fast as they arrive, so their history has a gap. Training continues. Check the storage",
-    "memory": "Shared memory has no room for metrics, so their history has a gap. Training continues. Enlarge shared memory",
+    "names": (
+        f"The metric history holds {MAX_NAMES} names of up to {MAX_NAME_BYTES} bytes, "
+        "so it leaves out some metrics. Pass fewer or shorter names to run.step"
+    ),
+    "full": (
+        "Storage does not accept metrics as fast as they arrive, so their history has a gap. "
+        "Training continues. Check the storage"
+    ),
+    "memory": (
+        "Shared memory has no room for metrics, so their history has a gap. Training continues. "
+        "Enlarge shared memory"
+    ),
 }
 
 
 class MetricBuffer:
-    """The rank's side. ``warn`` takes a key and a text from WARNINGS. ``continues``: an earlier process of the rank has made steps."""
+    """The rank's side.
+
+    ``warn`` takes a key and a text from WARNINGS. ``continues``: an earlier process of the rank has
+    made steps.
+    """
 
     def __init__(
-        self, shm: Path, generation: int, warn: Callable[[str, str], None], continues: bool = False, is_last_rank: bool = False
+        self,
+        shm: Path,
+        generation: int,
+        warn: Callable[[str, str], None],
+        continues: bool = False,
+        is_last_rank: bool = False,
     ) -> None:
         self._path = NodeFiles(shm).metrics(generation, is_last_rank)
         self._warn = warn
@@ -47,7 +66,10 @@ class MetricBuffer:
         self._continues = continues and self._path.exists()
 
     def append(self, step: int, at: float, values: Mapping[str, float]) -> None:
-        """Record the metrics of a step that ended at Unix time ``at``. Pass the first step even if it has none."""
+        """Record the metrics of a step that ended at Unix time ``at``.
+
+        Pass the first step even if it has none.
+        """
         if step <= self._step or not self._make_room(step, len(values)):
             return
         self._step = step
@@ -64,16 +86,24 @@ class MetricBuffer:
 
     def _make_room(self, step: int, count: int) -> bool:
         try:
-            while not self._reserved or self._reserved < min(CAPACITY, self._header[WRITTEN] + count):
+            while not self._reserved or self._reserved < min(
+                CAPACITY, self._header[WRITTEN] + count
+            ):
                 self._grow(step)
         except OSError:
             return self._refuse("memory") if count else False
-        return self._header[WRITTEN] + count - self._header[FREED] <= CAPACITY or self._refuse("full")
+        return self._header[WRITTEN] + count - self._header[FREED] <= CAPACITY or self._refuse(
+            "full"
+        )
 
     def _grow(self, step: int) -> None:
-        """Reserve memory before using it, so that a full /dev/shm raises OSError instead of causing SIGBUS."""
+        """Reserve memory before using it, so that a full /dev/shm raises OSError instead of causing
+        SIGBUS.
+        """
         if self._descriptor is None:  # it stays open, because a cleaner may remove the file
-            self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | (0 if self._continues else os.O_TRUNC), 0o666)
+            self._descriptor = os.open(
+                self._path, os.O_RDWR | os.O_CREAT | (0 if self._continues else os.O_TRUNC), 0o666
+            )
             weakref.finalize(self, os.close, self._descriptor).atexit = False
         with open(self._descriptor, "r+b", closefd=False) as file:
             os.posix_fallocate(file.fileno(), 0, VALUES_AT + (self._reserved + GROWTH) * VALUE.size)
@@ -82,8 +112,12 @@ class MetricBuffer:
                 self._memory = mmap.mmap(file.fileno(), 0)
                 self._header = memoryview(self._memory)[: HEADER.size].cast("Q")
                 self._header[FIRST_STEP] = self._header[FIRST_STEP] or step
-                names = NAME.iter_unpack(self._memory[HEADER.size : HEADER.size + self._header[NAMES] * NAME.size])
-                self._numbers.update({name.decode(): number for number, (name,) in enumerate(names)})
+                names = NAME.iter_unpack(
+                    self._memory[HEADER.size : HEADER.size + self._header[NAMES] * NAME.size]
+                )
+                self._numbers.update(
+                    {name.decode(): number for number, (name,) in enumerate(names)}
+                )
         self._reserved += GROWTH
 
     def _add_name(self, name: str) -> bool:

@@ -1,6 +1,8 @@
-"""Publishes metrics on the status page, and since when any were NaN or infinite, because a reader does not see every step.
+"""Publishes metrics on the status page, and since when any were NaN or infinite, because a reader
+does not see every step.
 
-A value on an accelerator arrives later than its step. Steps are published in order, each under its own number and time.
+A value on an accelerator arrives later than its step. Steps are published in order, each under its
+own number and time.
 """
 
 from __future__ import annotations
@@ -26,11 +28,18 @@ MetricValues = Mapping[str, float | LateValue]
 
 
 class MetricPublisher:
-    """``nonfinite_since`` is the first step of the current series of non-finite reports, once there are PERSISTENT of them; else 0.
+    """``nonfinite_since`` is the first step of the current series of non-finite reports, once there
+    are PERSISTENT of them; else 0.
 
-    It covers all steps only after ``settle``."""
+    It covers all steps only after ``settle``.
+    """
 
-    def __init__(self, status_page: StatusPage, history: MetricBuffer | None, queue: DeviceQueue | None = None) -> None:
+    def __init__(
+        self,
+        status_page: StatusPage,
+        history: MetricBuffer | None,
+        queue: DeviceQueue | None = None,
+    ) -> None:
         self._status_page = status_page
         self._history = history
         self._queue = queue
@@ -43,17 +52,31 @@ class MetricPublisher:
         self.nonfinite_since = 0
 
     def publish(self, step: int, values: Mapping[str, Any]) -> None:
-        """Publish the metrics of a step, now or once they arrive. Raises ValueError for a value that is not a number, or for too many."""
+        """Publish the metrics of a step, now or once they arrive.
+
+        Raises ValueError for a value that is not a number, or for too many.
+        """
         if self._queue is None:
             self._write(
-                step, unix_time(), {name: value if type(value) is float else _to_float(name, value) for name, value in values.items()}
+                step,
+                unix_time(),
+                {
+                    name: value if type(value) is float else _to_float(name, value)
+                    for name, value in values.items()
+                },
             )
             return
-        metrics = {name: self._queue.read_later(value) or _to_float(name, value) for name, value in values.items()}
+        metrics = {
+            name: self._queue.read_later(value) or _to_float(name, value)
+            for name, value in values.items()
+        }
         with self._lock:
             self._pending.append((step, unix_time(), metrics))
             self.publish_arrived()
-        if self._pending and not metrics_fit(dict.fromkeys(metrics, LONGEST_FLOAT), self._first_nonfinite | dict.fromkeys(metrics, step)):
+        if self._pending and not metrics_fit(
+            dict.fromkeys(metrics, LONGEST_FLOAT),
+            self._first_nonfinite | dict.fromkeys(metrics, step),
+        ):
             self.settle()  # so that an error comes from the call that caused it
 
     def settle(self) -> None:
@@ -66,7 +89,10 @@ class MetricPublisher:
             self.publish_arrived()
 
     def settle_until(self, step: int) -> None:
-        """Like ``settle`` for the steps up to ``step``. The thread that trains can publish meanwhile."""
+        """Like ``settle`` for the steps up to ``step``.
+
+        The thread that trains can publish meanwhile.
+        """
         with self._lock:
             pending = [metrics for at, _, metrics in self._pending if at <= step]
         for metrics in reversed(pending):
@@ -75,7 +101,10 @@ class MetricPublisher:
         self.publish_arrived()
 
     def salvage(self) -> None:
-        """Publish what arrives within SALVAGE_S. After a failure, the device may be broken or stuck in a collective."""
+        """Publish what arrives within SALVAGE_S.
+
+        After a failure, the device may be broken or stuck in a collective.
+        """
         deadline = time.monotonic() + SALVAGE_S
         with contextlib.suppress(RuntimeError):
             self.publish_arrived()
@@ -99,14 +128,20 @@ class MetricPublisher:
         for name in bad:
             self._first_nonfinite.setdefault(name, step)
         self._nonfinite_steps = (*self._nonfinite_steps, step) if bad else ()
-        self.nonfinite_since = self._nonfinite_steps[0] if len(self._nonfinite_steps) >= PERSISTENT else 0
+        self.nonfinite_since = (
+            self._nonfinite_steps[0] if len(self._nonfinite_steps) >= PERSISTENT else 0
+        )
         self._nonfinite_steps = self._nonfinite_steps[:PERSISTENT]
         self._status_page.metrics(metrics, self._first_nonfinite, self.nonfinite_since)
 
 
 def _iter_pending_values(metrics: MetricValues) -> Iterator[LateValue]:
     """Yield the values that have not arrived, newest first."""
-    return (value for value in reversed([*metrics.values()]) if not isinstance(value, float) and not value.has_arrived())
+    return (
+        value
+        for value in reversed([*metrics.values()])
+        if not isinstance(value, float) and not value.has_arrived()
+    )
 
 
 def _to_float(name: str, value: Any) -> float:
@@ -117,4 +152,7 @@ def _to_float(name: str, value: Any) -> float:
             raise TypeError(value)
         return float(value.item() if hasattr(value, "item") else value)
     except (TypeError, ValueError) as error:
-        raise ValueError(f"run.step: metric {name!r} is a {type(value).__qualname__}. Pass a number or a one-element tensor") from error
+        raise ValueError(
+            f"run.step: metric {name!r} is a {type(value).__qualname__}. "
+            "Pass a number or a one-element tensor"
+        ) from error

@@ -28,7 +28,11 @@ class RankReporter:
 
     def __init__(self, environment: RankConfig) -> None:
         self._environment = environment
-        self.status_page = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank)) if environment.shm else None
+        self.status_page = (
+            StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
+            if environment.shm
+            else None
+        )
         # An earlier process of this rank may have run a stage.
         self.earlier = self.status_page.read() if self.status_page else None
         self.metrics: MetricPublisher | None = None
@@ -40,15 +44,24 @@ class RankReporter:
         self._reported_restore = bool(self.earlier and self.earlier.restored_at)
         self._warned: set[tuple[EventReason, str]] = set()
 
-    def begin(self, framework: FrameworkAdapter, job_steps: int, parts: Callable[[], dict[str, Any]]) -> None:
-        """Start measuring, and show the agent that this process reports steps. ``parts`` returns those of the current stage."""
+    def begin(
+        self, framework: FrameworkAdapter, job_steps: int, parts: Callable[[], dict[str, Any]]
+    ) -> None:
+        """Start measuring, and show the agent that this process reports steps.
+
+        ``parts`` returns those of the current stage.
+        """
         shm = self._environment.shm
         place = self._environment.place
         if self.status_page and shm:
             warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
             # In a pipeline, the last rank has the loss.
             has_curves = place.rank in (0, place.world_size - 1)
-            history = MetricBuffer(shm, place.generation, warn, job_steps > 0, place.rank > 0) if has_curves else None
+            history = (
+                MetricBuffer(shm, place.generation, warn, job_steps > 0, place.rank > 0)
+                if has_curves
+                else None
+            )
             self.queue = framework.queue
             self.metrics = MetricPublisher(self.status_page, history, self.queue)
             self.tracer = StepTracer(framework, self.status_page, NodeFiles(shm).trace(place.rank))
@@ -56,7 +69,9 @@ class RankReporter:
                 # Other jobs never load it.
                 from keepstep.rank.reporting.trial_tracer import TrialTracer
 
-                self.tracer = tracer = TrialTracer(framework, self.status_page, self._environment, parts, job_steps)
+                self.tracer = tracer = TrialTracer(
+                    framework, self.status_page, self._environment, parts, job_steps
+                )
                 self._step_times = tracer.step_times
         STOPWATCH.reset(self.earlier.times if self.earlier else None)
         PROGRESS.attach(self.status_page)
@@ -74,13 +89,19 @@ class RankReporter:
     def restored(self, elastic: bool) -> None:
         """Show the agent that this rank no longer needs the state that it resumed from."""
         if self.status_page and not self._reported_restore:
-            self.status_page.restored(self._environment.restore.step if self._environment.restore else 0)
+            self.status_page.restored(
+                self._environment.restore.step if self._environment.restore else 0
+            )
         if self.status_page:
             self.status_page.allow_resize(elastic)
         self._reported_restore = True
 
     def step_finished(self, job_steps: int, metrics: dict[str, Any] | None) -> None:
-        """Publish a step. Call it only if there is a ``status_page``. Raises ValueError for a metric that is not a number."""
+        """Publish a step.
+
+        Call it only if there is a ``status_page``. Raises ValueError for a metric that is not a
+        number.
+        """
         assert self.status_page is not None
         if self.current_phase is not RankPhase.STEP:
             self.set_phase(RankPhase.STEP)

@@ -1,6 +1,7 @@
-"""Runs the framework's profiler for a few steps when the agent asks for it. No error of the profiler reaches the script.
+"""Runs the framework's profiler for a few steps when the agent asks for it.
 
-The agent provides an empty folder and sets a flag on the status page. The rank writes the trace and its result there, and clears the flag.
+No error of the profiler reaches the script. The agent provides an empty folder and sets a flag on
+the status page. The rank writes the trace and its result there, and clears the flag.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from keepstep.protocol.status_page import StatusPage
 
 STEPS = 5
 RESULT = "result"  # JSON: [traced steps, problem or null]
-NO_PROFILER = "the script uses no framework with a profiler. KeepStep can profile PyTorch, TensorFlow and JAX"
+NO_PROFILER = (
+    "the script uses no framework with a profiler. KeepStep can profile PyTorch, TensorFlow and JAX"
+)
 
 
 class StepTracer:
@@ -42,7 +45,10 @@ class StepTracer:
         """Take the trees of a snapshot with a new layout. Only a trial needs them."""
 
     def stop(self) -> None:
-        """End the trace, if there is one. Calls from background threads do nothing, because they would crash PyTorch."""
+        """End the trace, if there is one.
+
+        Calls from background threads do nothing, because they would crash PyTorch.
+        """
         if get_ident() in (self._thread, main_thread().ident):
             self._end()
 

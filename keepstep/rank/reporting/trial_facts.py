@@ -1,4 +1,7 @@
-"""Collects the ``TrialFacts`` in rank 0 of a trial, and logs them whenever they change. No error in here reaches the script."""
+"""Collects the ``TrialFacts`` in rank 0 of a trial, and logs them whenever they change.
+
+No error in here reaches the script.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,9 @@ COUNTED_STEPS = 16  # in which we count samples, after the first
 class TrialFactsLogger:
     """``parts`` returns those of the current stage."""
 
-    def __init__(self, framework: FrameworkAdapter, world_size: int, parts: Callable[[], dict[str, Any]]) -> None:
+    def __init__(
+        self, framework: FrameworkAdapter, world_size: int, parts: Callable[[], dict[str, Any]]
+    ) -> None:
         self._framework = framework
         self._world_size = world_size
         self._parts = parts
@@ -47,8 +52,14 @@ class TrialFactsLogger:
             self._hooks.close()
 
     def state_changed(self, shared: Any, own: Any) -> None:
-        """Take the trees of a snapshot with a new layout. The largest counts, because optimizers create their state late."""
-        sizes = (plan_section(tree, "state", 0, 1, FrozenArrayDetector())[0].layout.size for tree in (shared, own))
+        """Take the trees of a snapshot with a new layout.
+
+        The largest counts, because optimizers create their state late.
+        """
+        sizes = (
+            plan_section(tree, "state", 0, 1, FrozenArrayDetector())[0].layout.size
+            for tree in (shared, own)
+        )
         self._measure("state_bytes", lambda: max(self._known.state_bytes or 0, sum(sizes)))
 
     def _measure(self, name: str, measure: Callable[[], int | None]) -> None:
@@ -56,7 +67,10 @@ class TrialFactsLogger:
             value = measure()
         except Exception as error:
             value = None
-            _log(f"keepstep: Training continues, but this trial could not measure {name}: {error!r}\n")
+            _log(
+                f"keepstep: Training continues, but this trial could not measure {name}: "
+                f"{error!r}\n"
+            )
         if value != getattr(self._known, name):
             self._known = replace(self._known, **{name: value})
             _log(format_log_line(self._known))
@@ -68,9 +82,13 @@ class TrialFactsLogger:
         module = sys.modules.get("torch.utils.data.dataloader")
         if module:
             BATCH_SIZES.check(dataloader=module)
-            counting = partial(self._counting, lambda iterator: getattr(iterator, "_index_sampler", None))
+            counting = partial(
+                self._counting, lambda iterator: getattr(iterator, "_index_sampler", None)
+            )
             self._hooks.push(BATCH_SIZES.decorate(module._BaseDataLoaderIter, __next__=counting))
-        self._hooks.push(BATCH_SIZES.decorate(Batches, _advance=partial(self._counting, lambda batches: batches)))
+        self._hooks.push(
+            BATCH_SIZES.decorate(Batches, _advance=partial(self._counting, lambda batches: batches))
+        )
 
     def _counting(self, source_of: Callable[[Any], Any], fetch: Any) -> Any:
         @wraps(fetch)
@@ -83,11 +101,18 @@ class TrialFactsLogger:
         return counted
 
     def _global_batch(self) -> int | None:
-        """Return the samples that most steps have fetched. Others may include an evaluation, or the end of an epoch."""
+        """Return the samples that most steps have fetched.
+
+        Others may include an evaluation, or the end of an epoch.
+        """
         fetched = self._fetched
         self._fetched = []
         fetched = [
-            each for each in fetched if not isinstance_by_name(each, "keepstep.frameworks.pytorch.loaders.batches_loader._BatchSampler")
+            each
+            for each in fetched
+            if not isinstance_by_name(
+                each, "keepstep.frameworks.pytorch.loaders.batches_loader._BatchSampler"
+            )
         ]  # ``Batches`` counts
         # Of several sources, one may validate.
         size = self._batch_size(fetched[0]) if len(set(map(id, fetched))) == 1 else None
@@ -98,10 +123,16 @@ class TrialFactsLogger:
     def _batch_size(self, source: Any) -> int | None:
         # If it serves one of several ranks, the others may have the same samples or their own.
         if isinstance(source, Batches):
-            return int(source.batch_size) if source.world_size > 1 or self._world_size == 1 else None
+            return (
+                int(source.batch_size) if source.world_size > 1 or self._world_size == 1 else None
+            )
         from keepstep.frameworks.pytorch.monitoring.sizes import global_batch_size
 
-        return global_batch_size(source, self._parts()) if sys.modules["torch"].distributed.is_initialized() else None
+        return (
+            global_batch_size(source, self._parts())
+            if sys.modules["torch"].distributed.is_initialized()
+            else None
+        )
 
 
 def _log(line: str) -> None:

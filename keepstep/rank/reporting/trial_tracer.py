@@ -1,7 +1,9 @@
-"""The ``StepTracer`` of a trial. It collects the facts, and measures communication in frameworks that show it only in a profile.
+"""The ``StepTracer`` of a trial.
 
-The profile covers a few early steps. All ranks leave these out of their times, because the profiler slows them down. Later steps count the
-measured share as communication. If the profile fails or shows no collective, communication stays unknown.
+It collects the facts, and measures communication in frameworks that show it only in a profile. The
+profile covers a few early steps. All ranks leave these out of their times, because the profiler
+slows them down. Later steps count the measured share as communication. If the profile fails or
+shows no collective, communication stays unknown.
 """
 
 from __future__ import annotations
@@ -48,8 +50,13 @@ class TrialTracer(StepTracer):
         assert trial is not None
         assert environment.shm is not None
         super().__init__(framework, status_page, NodeFiles(environment.shm).trace(place.rank))
-        self._facts = TrialFactsLogger(framework, place.world_size, parts) if place.rank == 0 else None
-        measures_speed = not (trial.fingerprints or trial.pauses or environment.role) and trial.last_step - job_steps >= SHORTEST_TRIAL
+        self._facts = (
+            TrialFactsLogger(framework, place.world_size, parts) if place.rank == 0 else None
+        )
+        measures_speed = (
+            not (trial.fingerprints or trial.pauses or environment.role)
+            and trial.last_step - job_steps >= SHORTEST_TRIAL
+        )
         self._wants_profile = measures_speed
         self._finished = 0
         self._recording = contextlib.ExitStack()
@@ -88,9 +95,14 @@ class TrialTracer(StepTracer):
         if self._finished == 1 and not self._framework.communicates():
             self._wants_profile = False
         elif self._finished == 1 and self._framework.may_profile:
-            self._trace, self._thread = tempfile.TemporaryDirectory(prefix="keepstep-", ignore_cleanup_errors=True), get_ident()
+            self._trace, self._thread = (
+                tempfile.TemporaryDirectory(prefix="keepstep-", ignore_cleanup_errors=True),
+                get_ident(),
+            )
             with self._announced():
-                self._recording.enter_context(self._framework.trace_operations(Path(self._trace.name), self._end))
+                self._recording.enter_context(
+                    self._framework.trace_operations(Path(self._trace.name), self._end)
+                )
         elif self._trace and self._finished == LAST:
             self._evaluate()
         elif self._trace and self._finished + 1 >= FIRST:
@@ -114,7 +126,12 @@ class TrialTracer(StepTracer):
             self._trace = None
             with contextlib.suppress(Exception):
                 self._recording.close()
-            print(f"keepstep: Training continues, but this trial could not measure communication: {error!r}", file=sys.stderr, flush=True)
+            print(
+                "keepstep: Training continues, but this trial could not measure communication: "
+                f"{error!r}",
+                file=sys.stderr,
+                flush=True,
+            )
 
     def _announced(self) -> contextlib.ExitStack:
         """Starting and stopping may take longer than timeouts.hang_s."""

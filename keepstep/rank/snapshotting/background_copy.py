@@ -1,7 +1,9 @@
-"""Decides whether a snapshot is copied during the next step, and makes the script's changes wait for that copy.
+"""Decides whether a snapshot is copied during the next step, and makes the script's changes wait
+for that copy.
 
-The first copies are on probation: all values are summed in ``run.step``, and again before the next update. That finds a script that
-regularly changes them in between, however fast the copy was. Once we have seen a change, all copies block.
+The first copies are on probation: all values are summed in ``run.step``, and again before the next
+update. That finds a script that regularly changes them in between, however fast the copy was. Once
+we have seen a change, all copies block.
 """
 
 from __future__ import annotations
@@ -25,14 +27,21 @@ from keepstep.snapshot.writing.draft import SnapshotDraft
 PROBATION = 2  # updates
 PATIENCE_S = 1.0  # for a device, after the script has failed
 CHANGED = (
-    "Your script changed {path} after run.step of step {step}, outside of an optimizer's step. No wrong snapshot was kept. "
-    f"{COPIES_BLOCK}. To avoid that, make such changes between optimizer.step and run.step"
+    "Your script changed {path} after run.step of step {step}, "
+    f"outside of an optimizer's step. No wrong snapshot was kept. {COPIES_BLOCK}. "
+    "To avoid that, make such changes between optimizer.step and run.step"
 )
-FAILED = "The snapshot of step {step} could not be copied in the background ({error}). " + COPIES_BLOCK
+FAILED = (
+    "The snapshot of step {step} could not be copied in the background ({error}). " + COPIES_BLOCK
+)
 
 
 class BackgroundCopier:
-    """The ``Gate`` of one stage. ``is_large``: its state is worth a copy in the background. ``problem`` says why copies block anyway."""
+    """The ``Gate`` of one stage.
+
+    ``is_large``: its state is worth a copy in the background. ``problem`` says why copies block
+    anyway.
+    """
 
     def __init__(self, framework: FrameworkAdapter) -> None:
         self._framework = framework
@@ -58,20 +67,27 @@ class BackgroundCopier:
         self.before_change = STOPWATCH.timed(CHECKPOINT, self._before_change)
 
     def steady(self, parts: dict[str, Any], shape_changes: int) -> OptimizerTensors | None:
-        """Return the tensors that a thread may copy; None if this snapshot must block. Call it after ``wait_for_copy``."""
+        """Return the tensors that a thread may copy; None if this snapshot must block.
+
+        Call it after ``wait_for_copy``.
+        """
         if os.getpid() != self._process:  # a fork has neither the thread nor the gate
             return None
         self._examine(counts=False)
         if self._threshold is None or self.problem or self._sized_for == shape_changes:
             return None
         owned = self._framework.steady(parts)
-        self.is_large = self.is_large or (owned is not None and sum(tensor.nbytes for tensor in owned.tensors) >= self._threshold)
+        self.is_large = self.is_large or (
+            owned is not None and sum(tensor.nbytes for tensor in owned.tensors) >= self._threshold
+        )
         self._sized_for = None if self.is_large else shape_changes
         blocks = self._blocks_once
         self._blocks_once = False
         return owned if self.is_large and not blocks else None
 
-    def start(self, draft: SnapshotDraft, owned: OptimizerTensors, commit: Callable[[], None]) -> bool:
+    def start(
+        self, draft: SnapshotDraft, owned: OptimizerTensors, commit: Callable[[], None]
+    ) -> bool:
         """Start a flight. Return False if the snapshot must block after all."""
         if not (self._split and self._split.fits(draft.arrays, draft.specs, owned)):
             self._split = SteadySplit(draft.arrays, draft.specs, owned)
@@ -162,7 +178,10 @@ class BackgroundCopier:
             self._examine(counts=False)
 
     def _examine(self, counts: bool) -> None:
-        """Compare the tensors on probation with what they were in ``run.step``. ``counts``: an update follows."""
+        """Compare the tensors on probation with what they were in ``run.step``.
+
+        ``counts``: an update follows.
+        """
         with self._lock:
             examined = self._on_probation
             self._on_probation = None

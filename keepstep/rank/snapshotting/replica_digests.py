@@ -1,4 +1,7 @@
-"""Publishes digests of this rank's replica. ``workers.policy.integrity.replicas`` compares them, so no rank waits for another."""
+"""Publishes digests of this rank's replica.
+
+``workers.policy.integrity.replicas`` compares them, so no rank waits for another.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,14 @@ from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.protocol.replicas import EARLY_STEPS, ArrayDigests, DigestOccasion, ReplicaDigest, digest_bytes, publish_digest
+from keepstep.protocol.replicas import (
+    EARLY_STEPS,
+    ArrayDigests,
+    DigestOccasion,
+    ReplicaDigest,
+    digest_bytes,
+    publish_digest,
+)
 from keepstep.rank.stages.stage import TrainingStage
 from keepstep.snapshot.transfer.fingerprint import fingerprint_tensors
 from keepstep.snapshot.transfer.host_copy import host_bytes
@@ -32,7 +42,9 @@ _UNREADABLE = (*CAPTURE_ERRORS, PatchMismatch, RuntimeError, OSError)
 class ReplicaDigester:
     """The replica of one stage."""
 
-    def __init__(self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage) -> None:
+    def __init__(
+        self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage
+    ) -> None:
         self._shm = environment.shm
         self._place = environment.place
         self._framework = framework
@@ -57,12 +69,21 @@ class ReplicaDigester:
                 self._values = self._stage.weights.copy_values()
 
     def mark_snapshot(self, shared: dict[str, Any], own: RankLocalState) -> None:
-        """Make a snapshot hold the whole replica, once the agent has asked for that. If the adapter has, replicas differ on purpose."""
-        self._exists = self._place.world_size > 1 and any(shared.values()) and not own.has_own_replica
+        """Make a snapshot hold the whole replica, once the agent has asked for that.
+
+        If the adapter has, replicas differ on purpose.
+        """
+        self._exists = (
+            self._place.world_size > 1 and any(shared.values()) and not own.has_own_replica
+        )
         if self._exists and self.separate_from is None and self._is_separation_ordered():
             self.separate_from = self._stage.job_steps
         own.has_own_replica |= self.separate_from is not None
-        if not (self._exists or self._published) and self._stage.stepped and self._is_separation_ordered():
+        if (
+            not (self._exists or self._published)
+            and self._stage.stepped
+            and self._is_separation_ordered()
+        ):
             # The order was meant for an earlier stage, but all checkpoints wait for an answer.
             with contextlib.suppress(OSError):
                 self._announce({}, DigestOccasion.TRAINING, 0, self._stage.job_steps)
@@ -70,17 +91,26 @@ class ReplicaDigester:
     def _is_separation_ordered(self) -> bool:
         return self._separation is not None and os.access(self._separation, os.F_OK)
 
-    def check_snapshot(self, shared: dict[str, Any], may_be_stored: bool, is_regular: bool = True) -> float:
-        """Publish a digest if this snapshot needs one, and return the seconds. Call it before the snapshot is complete."""
+    def check_snapshot(
+        self, shared: dict[str, Any], may_be_stored: bool, is_regular: bool = True
+    ) -> float:
+        """Publish a digest if this snapshot needs one, and return the seconds.
+
+        Call it before the snapshot is complete.
+        """
         begun = time.perf_counter()
-        is_announced = self.separate_from == (self._published.separate_from if self._published else None)
+        is_announced = self.separate_from == (
+            self._published.separate_from if self._published else None
+        )
         if self._exists and (may_be_stored or not is_announced):
             with contextlib.suppress(*_UNREADABLE):
                 self._publish(shared, is_edited=not is_regular and self._is_edited())
         return time.perf_counter() - begun
 
     def check_last_step(self) -> None:
-        """Publish a digest for the ordinary snapshot of the last step, if the state is still the same."""
+        """Publish a digest for the ordinary snapshot of the last step, if the state is still the
+        same.
+        """
         if self._exists and not (self._published and self._published.step == self._stage.job_steps):
             with contextlib.suppress(*_UNREADABLE):
                 if not (self._stage.next_step_has_begun() or self._is_edited()):
@@ -96,38 +126,67 @@ class ReplicaDigester:
         skeleton, leaves = flatten_tree(shared)
         if not (leaves and self._shm):
             return
-        arrays, fingerprinted = digest_arrays([(path.removeprefix("/"), array) for path, array in leaves])
+        arrays, fingerprinted = digest_arrays(
+            [(path.removeprefix("/"), array) for path, array in leaves]
+        )
         arrays[OTHER_VALUES] = digest_bytes(json.dumps(skeleton).encode())
-        self._announce(arrays, DigestOccasion.EDITED if is_edited else self._find_occasion(), fingerprinted, self.separate_from)
+        self._announce(
+            arrays,
+            DigestOccasion.EDITED if is_edited else self._find_occasion(),
+            fingerprinted,
+            self.separate_from,
+        )
 
-    def _announce(self, arrays: ArrayDigests, occasion: DigestOccasion, fingerprinted: int, separate_from: int | None) -> None:
+    def _announce(
+        self,
+        arrays: ArrayDigests,
+        occasion: DigestOccasion,
+        fingerprinted: int,
+        separate_from: int | None,
+    ) -> None:
         assert self._shm is not None
         step = self._stage.job_steps
         start = self._stage.steps_elsewhere or 0
         value = digest_bytes(json.dumps(arrays).encode())
-        self._published = ReplicaDigest(self._place.generation, step, value, occasion, fingerprinted, separate_from, start)
+        self._published = ReplicaDigest(
+            self._place.generation, step, value, occasion, fingerprinted, separate_from, start
+        )
         publish_digest(self._shm, self._place.rank, self._published, arrays)
 
     def _find_occasion(self) -> DigestOccasion:
         steps = self._stage.steps
-        if (steps <= EARLY_STEPS[-1] or self.separate_from is not None) and self._framework.ranks_may_drift(self._stage.parts):
+        if (
+            steps <= EARLY_STEPS[-1] or self.separate_from is not None
+        ) and self._framework.ranks_may_drift(self._stage.parts):
             return DigestOccasion.LOCAL_STEPS
         return DigestOccasion.FIRST_STEPS if steps <= EARLY_STEPS[0] else DigestOccasion.TRAINING
 
     def _is_edited(self) -> bool:
-        """Scripts like to copy averaged weights into the model of rank 0 alone. They use ``.data``, whose changes torch does not count."""
+        """Scripts like to copy averaged weights into the model of rank 0 alone.
+
+        They use ``.data``, whose changes torch does not count.
+        """
         weights = self._stage.weights
         return weights.changed_since_step() or not trees_equal(self._values, weights.copy_values())
 
 
 def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], int]:
-    """Return (a digest by path, how many were taken on a device). Raises StateError for an array that no snapshot can hold."""
+    """Return (a digest by path, how many were taken on a device).
+
+    Raises StateError for an array that no snapshot can hold.
+    """
     filled = [(path, array) for path, array in leaves if describe_leaf(path, array).size]
-    on_devices = {index: array for index, (_, array) in enumerate(filled) if is_torch_tensor(array) and not array.is_cpu}
+    on_devices = {
+        index: array
+        for index, (_, array) in enumerate(filled)
+        if is_torch_tensor(array) and not array.is_cpu
+    }
     found = fingerprint_tensors(on_devices) if on_devices else {}
     digests = {}
     for index, (path, array) in enumerate(filled):
-        digests[path] = digest_bytes(repr(found[index]).encode()) if index in found else _digest_on_host(array)
+        digests[path] = (
+            digest_bytes(repr(found[index]).encode()) if index in found else _digest_on_host(array)
+        )
     return digests, len(found)
 
 
@@ -139,7 +198,11 @@ def _digest_on_host(array: Any) -> int:
         raise ValueError(FREED)
     if is_torch_tensor(array) and (data := host_bytes(array)):
         return digest_bytes(data)
-    dense = array.detach().cpu().resolve_neg().contiguous() if is_torch_tensor(array) else np.ascontiguousarray(array)
+    dense = (
+        array.detach().cpu().resolve_neg().contiguous()
+        if is_torch_tensor(array)
+        else np.ascontiguousarray(array)
+    )
     data = host_bytes(dense)
     if not data:
         raise ValueError(FREED)

@@ -1,4 +1,7 @@
-"""Decides when a stage takes a snapshot, and takes it. Little memory costs snapshots. Too little for one ends the rank."""
+"""Decides when a stage takes a snapshot, and takes it.
+
+Little memory costs snapshots. Too little for one ends the rank.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,11 @@ from keepstep.reasons import EventReason
 from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
 from keepstep.snapshot.formats.slots import SLOTS
 from keepstep.snapshot.transfer.device_to_host import has_pinned_tensor
-from keepstep.snapshot.writing.admission import NoRoomForSnapshots, no_capacity_error, shortage_warning
+from keepstep.snapshot.writing.admission import (
+    NoRoomForSnapshots,
+    no_capacity_error,
+    shortage_warning,
+)
 from keepstep.snapshot.writing.draft import SnapshotDraft
 from keepstep.snapshot.writing.interval import SnapshotInterval, is_decision_step
 from keepstep.snapshot.writing.slot_rule import is_behind
@@ -38,12 +45,18 @@ from keepstep.state.tree import StateError, StateUnavailable, flatten_tree
 
 PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
 INTERVAL = "interval"  # name of the attached state
-NO_SLOT = "Step {step} is not saved, because all snapshot slots are in use. The newest snapshot has step {newest}. Enlarge shared memory"
+NO_SLOT = (
+    "Step {step} is not saved, because all snapshot slots are in use. "
+    "The newest snapshot has step {newest}. Enlarge shared memory"
+)
 
 
 @contextlib.contextmanager
 def _without_gc() -> Iterator[None]:
-    """A large state's tree has thousands of short-lived containers. They would soon trigger a full collection, which takes far longer."""
+    """A large state's tree has thousands of short-lived containers.
+
+    They would soon trigger a full collection, which takes far longer.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -53,11 +66,16 @@ def _without_gc() -> Iterator[None]:
             gc.enable()
 
 
-NO_ROOM = ProtectionReport(ProtectionLevel.NONE, "No snapshot fits into the node's shared memory", "Enlarge shared memory")
+NO_ROOM = ProtectionReport(
+    ProtectionLevel.NONE, "No snapshot fits into the node's shared memory", "Enlarge shared memory"
+)
 
 
 class RepeatUnfinished(StateUnavailable):
-    """No trainer may go on after it. Like any error of the script in a repeated step, it costs no restart budget."""
+    """No trainer may go on after it.
+
+    Like any error of the script in a repeated step, it costs no restart budget.
+    """
 
 
 class StageSnapshotter:
@@ -102,7 +120,10 @@ class StageSnapshotter:
 
     @property
     def is_repeating(self) -> bool:
-        """Whether some steps were repeated on purpose, but not all. A stop would leave the script's own files at an older step."""
+        """Whether some steps were repeated on purpose, but not all.
+
+        A stop would leave the script's own files at an older step.
+        """
         return self._stage.stepped and self._stage.job_steps < self._reached_step
 
     def open_writer(self, is_resumed: bool) -> None:
@@ -115,11 +136,16 @@ class StageSnapshotter:
             self._may_be_held = True
         elif restore and step < (restore.newest_step or 0):
             # A new writer would discard that step, from which the ranks now restart.
-            raise RepeatUnfinished(f"the script began another stage before it had repeated step {restore.newest_step}")
+            raise RepeatUnfinished(
+                f"the script began another stage before it had repeated step {restore.newest_step}"
+            )
         self.writer = SnapshotWriter(environment.shm, environment.place, step, environment.neighbor)
 
     def resume(self, own: RankLocalState) -> None:
-        """Go on with the interval from before the restart. Rank 0 confirms it, because ranks may have saved different ones."""
+        """Go on with the interval from before the restart.
+
+        Rank 0 confirms it, because ranks may have saved different ones.
+        """
         self._replica.resume(own)
         if self.interval.auto and (every := own.attached.get(INTERVAL)):
             self.interval.every, self._resumed_at = every, self._stage.job_steps + 1
@@ -131,9 +157,13 @@ class StageSnapshotter:
             step = self._stage.job_steps
             if is_decision_step(step) or step == self._resumed_at:
                 self._agreement.post_interval(step, self.interval.decide())
-            if step > LAG_STEPS and (is_decision_step(step - LAG_STEPS) or step - LAG_STEPS == self._resumed_at):
+            if step > LAG_STEPS and (
+                is_decision_step(step - LAG_STEPS) or step - LAG_STEPS == self._resumed_at
+            ):
                 self._undecided_step = step - LAG_STEPS
-            if self._undecided_step is not None and (every := self._agreement.interval(self._undecided_step)):
+            if self._undecided_step is not None and (
+                every := self._agreement.interval(self._undecided_step)
+            ):
                 self.interval.every = every
                 self._undecided_step = None
 
@@ -160,7 +190,10 @@ class StageSnapshotter:
         if flight and (flight.has_ended or flight.draft.header.pinned):
             self.wait_for_copy()
         if not self.background.flight:
-            self.writer.tend((every is not None and -step % every <= PIN_LEAD) or status_page.checkpoint_request >= step)
+            self.writer.tend(
+                (every is not None and -step % every <= PIN_LEAD)
+                or status_page.checkpoint_request >= step
+            )
         pin = (every is not None and step % every == 0) or status_page.checkpoint_request == step
         self.overdue = self.overdue or self.interval.due(step)
         pin = (pin or self._pin_overdue) and step != self._reached_step  # storage has that one
@@ -170,11 +203,17 @@ class StageSnapshotter:
             return
         verdict = self.writer.verdict()
         stops = self._agreement.stop_at == step
-        due = self.overdue or (verdict is not None and is_behind(verdict, step, self.interval.every))
+        due = self.overdue or (
+            verdict is not None and is_behind(verdict, step, self.interval.every)
+        )
         due = due or self._is_before_last(step, status_page.pause_request)
         # Ranks that do not wait for each other may be steps apart, and no step would be complete on
         # all. Then only pinned snapshots help.
-        due = due and not self._framework.ranks_may_drift(stage.parts) and not stage.feeds.may_clear_up()
+        due = (
+            due
+            and not self._framework.ranks_may_drift(stage.parts)
+            and not stage.feeds.may_clear_up()
+        )
         if pin or stops or due:
             self.overdue = False
             is_staged = self._is_staged()
@@ -183,7 +222,11 @@ class StageSnapshotter:
             except NoRoomForSnapshots as error:
                 # By our own choice, which must not end the job.
                 has_grown = self._replica.separate_from is not None
-                if self._environment.unprotected or has_grown or (self.is_optional and not self.newest_step):
+                if (
+                    self._environment.unprotected
+                    or has_grown
+                    or (self.is_optional and not self.newest_step)
+                ):
                     self._give_up(error)
                     publish_protection(self._environment, NO_ROOM)
                     return
@@ -192,12 +235,19 @@ class StageSnapshotter:
                     raise
 
     def _is_before_last(self, step: int, pause_step: int) -> bool:
-        """Whether the ranks stop after the next step, which their resume may repeat to verify itself.
+        """Whether the ranks stop after the next step, which their resume may repeat to verify
+        itself.
 
-        This ignores earlier verdicts. They may differ between ranks, which would then overwrite their only common snapshot."""
+        This ignores earlier verdicts. They may differ between ranks, which would then overwrite
+        their only common snapshot.
+        """
         assert self.writer is not None
         has_room = self.writer.newest > 0
-        return self._environment.verifies and has_room and step + 1 in (self._agreement.stop_at, pause_step)
+        return (
+            self._environment.verifies
+            and has_room
+            and step + 1 in (self._agreement.stop_at, pause_step)
+        )
 
     def probe(self) -> None:
         """Raise what a snapshot would raise for a state that cannot be saved."""
@@ -205,16 +255,22 @@ class StageSnapshotter:
         flatten_tree({"shared": shared, "own": own.tree()})
 
     def _is_staged(self) -> bool:
-        """Whether the restored checkpoint still takes memory. The agent frees that soon after the first step."""
+        """Whether the restored checkpoint still takes memory.
+
+        The agent frees that soon after the first step.
+        """
         restore = self._environment.restore
         shm = self._environment.shm
         return bool(shm and restore and restore.staged and (shm / restore.staged).exists())
 
     def take(self, pin: bool, is_regular: bool = True, is_final: bool = False) -> None:
-        """Take a snapshot after the last step before a pause or the end. Without room, only warn: an error would save nothing.
+        """Take a snapshot after the last step before a pause or the end.
+
+        Without room, only warn: an error would save nothing.
 
         ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step.
-        ``is_final``: no resume will repeat the step, so it must get a slot."""
+        ``is_final``: no resume will repeat the step, so it must get a slot.
+        """
         writer = self.writer
         step = self._stage.job_steps
         assert writer is not None
@@ -230,7 +286,11 @@ class StageSnapshotter:
         except NoRoomForSnapshots as error:
             self._give_up(error)
         if writer.limit and writer.newest < step:
-            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, f"last {step}", NO_SLOT.format(step=step, newest=writer.newest))
+            self._reporter.warn(
+                EventReason.SNAPSHOTS_DEGRADED,
+                f"last {step}",
+                NO_SLOT.format(step=step, newest=writer.newest),
+            )
 
     def pin_newest(self) -> None:
         """Keep the newest snapshot for a checkpoint. Call ``wait_for_copy`` first."""
@@ -239,18 +299,31 @@ class StageSnapshotter:
         self.writer.pin_newest()
 
     def digest_last_step(self) -> None:
-        """Have the replicas in an ordinary snapshot of the last step compared. Call ``wait_for_copy`` first."""
-        if self.writer is not None and self.writer.newest == self._stage.job_steps and self._stage.stepped:
+        """Have the replicas in an ordinary snapshot of the last step compared.
+
+        Call ``wait_for_copy`` first.
+        """
+        if (
+            self.writer is not None
+            and self.writer.newest == self._stage.job_steps
+            and self._stage.stepped
+        ):
             self._replica.check_last_step()
 
     def _give_up(self, error: NoRoomForSnapshots) -> None:
         assert self.writer is not None
         self.writer.limit = 0
-        text = f"{str(error).splitlines()[0]} Until the next restart, the job continues without snapshots and checkpoints"
+        text = (
+            f"{str(error).splitlines()[0]} Until the next restart, "
+            "the job continues without snapshots and checkpoints"
+        )
         self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
 
     def wait_for_copy(self) -> None:
-        """Wait for the copy in the background, if there is one, and undo a cleaning. Only then is ``writer`` up to date."""
+        """Wait for the copy in the background, if there is one, and undo a cleaning.
+
+        Only then is ``writer`` up to date.
+        """
         flight = self.background.wait_for_copy()
         if flight:
             assert self.writer is not None
@@ -290,7 +363,9 @@ class StageSnapshotter:
             self.verifier.sample_weights()
         else:
             self.verifier.snapshot_begins(writer.list_steps(), pin)
-            self.interval.observe_sketch(2 * self.verifier.sample_seconds if self._environment.verifies else 0.0)
+            self.interval.observe_sketch(
+                2 * self.verifier.sample_seconds if self._environment.verifies else 0.0
+            )
         begun = time.perf_counter()
         owned = None if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
         self._say_why_copies_block()
@@ -304,7 +379,10 @@ class StageSnapshotter:
         self._save(pin, is_regular, is_last)
 
     def _await_release(self, writer: SnapshotWriter) -> None:
-        """A rank pins one step at a time, so the held one would cost this checkpoint. Wait once, if it is about to be released."""
+        """A rank pins one step at a time, so the held one would cost this checkpoint.
+
+        Wait once, if it is about to be released.
+        """
         shm = self._environment.shm
         place = self._environment.place
         assert shm is not None
@@ -314,7 +392,10 @@ class StageSnapshotter:
             writer.await_unpin(self._reached_step)
 
     def _drain(self) -> float:
-        """Wait for the device, and return the seconds. It still trains, so they count as training time."""
+        """Wait for the device, and return the seconds.
+
+        It still trains, so they count as training time.
+        """
         assert self._reporter.queue is not None
         begun = time.perf_counter()
         self._reporter.queue.drain()
@@ -332,13 +413,19 @@ class StageSnapshotter:
         assert metrics is not None
         shared, own = self._capture()
         with self._room():
-            draft = writer.draft(step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True)
+            draft = writer.draft(
+                step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True
+            )
         if draft and self._reporter.queue and has_pinned_tensor(draft.arrays):
             begun += self._drain()
         if draft is None:
             return False
         begun += self._replica.check_snapshot(shared, draft.header.pinned)
-        if not self.background.start(draft, owned, partial(_commit, writer, draft, metrics, self.verifier, own.nonfinite_since)):
+        if not self.background.start(
+            draft,
+            owned,
+            partial(_commit, writer, draft, metrics, self.verifier, own.nonfinite_since),
+        ):
             return False
         self._start_s = time.perf_counter() - begun
         self._check(shared, own)
@@ -353,9 +440,16 @@ class StageSnapshotter:
         assert writer is not None
         shared, own = self._capture()
         with self._room():
-            draft = writer.draft(stage.job_steps, *self._stages.pack(shared, own, stage.steps), pin, self.background.is_large)
+            draft = writer.draft(
+                stage.job_steps,
+                *self._stages.pack(shared, own, stage.steps),
+                pin,
+                self.background.is_large,
+            )
             if draft:
-                begun += self._replica.check_snapshot(shared, draft.header.pinned or is_last, is_regular)
+                begun += self._replica.check_snapshot(
+                    shared, draft.header.pinned or is_last, is_regular
+                )
             written = draft and writer.copy(draft)
         if written is not None:
             self.newest_step = stage.job_steps
@@ -366,7 +460,9 @@ class StageSnapshotter:
 
     def _capture(self) -> tuple[dict[str, Any], RankLocalState]:
         shared, own = self._stage.capture()
-        own.nonfinite_since = self._reporter.metrics.nonfinite_since if self._reporter.metrics else 0
+        own.nonfinite_since = (
+            self._reporter.metrics.nonfinite_since if self._reporter.metrics else 0
+        )
         self.verifier.mark_snapshot(own)
         self._replica.mark_snapshot(shared, own)
         if self.interval.auto:
@@ -388,7 +484,11 @@ class StageSnapshotter:
                 self._reporter.tracer.state_changed(*self._stages.pack(shared, own, stage.steps))
         if writer.limit < self._slots:
             slots = self._slots = writer.limit
-            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, str(slots), shortage_warning(slots, writer.size, shm))
+            self._reporter.warn(
+                EventReason.SNAPSHOTS_DEGRADED,
+                str(slots),
+                shortage_warning(slots, writer.size, shm),
+            )
         # Otherwise the script has left its loop.
         if stage.watch and self._reporter.current_phase is RankPhase.STEP:
             stage.watch.look_if_due(stage.steps, stage.parts, (shared, own))
@@ -407,12 +507,20 @@ class StageSnapshotter:
                 return
         except OSError as error:
             failure = error
-        refusal = no_capacity_error(shm, writer.size, self._environment.place.local_world_size, failure)
+        refusal = no_capacity_error(
+            shm, writer.size, self._environment.place.local_world_size, failure
+        )
         writer.readmit()
         raise refusal
 
 
-def _commit(writer: SnapshotWriter, draft: SnapshotDraft, metrics: MetricPublisher, verifier: ResumeVerifier, nonfinite_since: int) -> None:
+def _commit(
+    writer: SnapshotWriter,
+    draft: SnapshotDraft,
+    metrics: MetricPublisher,
+    verifier: ResumeVerifier,
+    nonfinite_since: int,
+) -> None:
     """Commit a copy in its thread, unless metrics that arrived meanwhile contradict it."""
     # A restart from this snapshot never reports these steps again.
     metrics.settle_until(draft.header.step)

@@ -1,6 +1,6 @@
-"""Records the sketch of the step after each snapshot, and compares the one that a restart repeats. It never ends a training.
+"""Records the sketch of the step after each snapshot, and compares the one that a restart repeats.
 
-Its samples also show the agent whether the weights are NaN.
+It never ends a training. Its samples also show the agent whether the weights are NaN.
 """
 
 from __future__ import annotations
@@ -41,7 +41,13 @@ from keepstep.state.rank_local import RankLocalState
 from keepstep.verification.nan_watch import NanWatch
 from keepstep.verification.sampling import LateSample
 from keepstep.verification.selection import select_from_state
-from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves, has_trained, unpack_sample
+from keepstep.verification.sketch import (
+    LeafSelector,
+    ReadingKind,
+    SelectedLeaves,
+    has_trained,
+    unpack_sample,
+)
 
 if TYPE_CHECKING:
     from keepstep.rank.stages.stage import TrainingStage
@@ -49,14 +55,18 @@ if TYPE_CHECKING:
 ORIGIN = "verification"  # name of the attached state
 MAX_METRICS = 4
 NAN_STAGE = (
-    "a stage ended with weights that were NaN since step {0}. The next stage has sound weights, so the job goes on. "
-    "That is normal in a search. Otherwise, do not use the result of that stage"
+    "a stage ended with weights that were NaN since step {0}. "
+    "The next stage has sound weights, so the job goes on. That is normal in a search. "
+    "Otherwise, do not use the result of that stage"
 )
 
 
 @dataclass
 class _BaseSample:
-    """The sample at a snapshot. ``kept_steps``: of the snapshots whose sketches its own must not overwrite."""
+    """The sample at a snapshot.
+
+    ``kept_steps``: of the snapshots whose sketches its own must not overwrite.
+    """
 
     step: int
     sample: LateSample
@@ -65,9 +75,18 @@ class _BaseSample:
 
 
 class ResumeVerifier:
-    """Serves one stage, and does nothing before ``begin``. ``sample_seconds``: what the newest sample has cost."""
+    """Serves one stage, and does nothing before ``begin``.
 
-    def __init__(self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage, status_page: StatusPage | None) -> None:
+    ``sample_seconds``: what the newest sample has cost.
+    """
+
+    def __init__(
+        self,
+        environment: RankConfig,
+        framework: FrameworkAdapter,
+        stage: TrainingStage,
+        status_page: StatusPage | None,
+    ) -> None:
         self._environment = environment
         self._framework = framework
         self._stage = stage
@@ -95,8 +114,15 @@ class ResumeVerifier:
         self._earlier_nan_step = 0
 
     def begin(self, restored: RankLocalState | None) -> None:
-        """Ranks with roles train asynchronously, so no step can be repeated. A trial makes its own comparison, or measures."""
-        self._is_active = self._environment.verifies and self._environment.role is None and self._environment.trial is None
+        """Ranks with roles train asynchronously, so no step can be repeated.
+
+        A trial makes its own comparison, or measures.
+        """
+        self._is_active = (
+            self._environment.verifies
+            and self._environment.role is None
+            and self._environment.trial is None
+        )
         origin = restored.attached.get(ORIGIN) if restored else None
         self._origin = origin if isinstance(origin, dict) else {}
         if self._origin.get("job") == self._job and self._origin.get("last") in list(Verification):
@@ -104,7 +130,9 @@ class ResumeVerifier:
         self._inherit_nan()
 
     def _inherit_nan(self) -> None:
-        """A snapshot knows since when it is NaN, because its coordinator may be lost before it rolls back."""
+        """A snapshot knows since when it is NaN, because its coordinator may be lost before it
+        rolls back.
+        """
         self._earlier_nan_step = self._nan_since
         # Else a later stage has followed.
         is_newest = self._origin.get("nan_until") == self._stage.job_steps
@@ -119,9 +147,15 @@ class ResumeVerifier:
     def mark_snapshot(self, own: RankLocalState) -> None:
         """Add what ties a snapshot to its sketch."""
         if self._is_active:
-            own.attached[ORIGIN] = {"job": self._job, "generation": self._place.generation, "last": str(self._last or "")}
+            own.attached[ORIGIN] = {
+                "job": self._job,
+                "generation": self._place.generation,
+                "last": str(self._last or ""),
+            }
         if self._nan_since:
-            own.attached.setdefault(ORIGIN, {}).update(job=self._job, nan_since=self._nan_since, nan_until=self._stage.job_steps)
+            own.attached.setdefault(ORIGIN, {}).update(
+                job=self._job, nan_since=self._nan_since, nan_until=self._stage.job_steps
+            )
 
     def forget_selections(self) -> None:
         """Call it when the state has another structure."""
@@ -155,7 +189,10 @@ class ResumeVerifier:
         self.store_sketches()
 
     def snapshot_begins(self, held_steps: Collection[int], is_pinned: bool) -> None:
-        """Sample the state from which a restart would resume. ``held_steps``: of the rank's other snapshots."""
+        """Sample the state from which a restart would resume.
+
+        ``held_steps``: of the rank's other snapshots.
+        """
         if self._is_active or is_pinned or self._newest is None:
             self.sample_weights()
         if not self._is_active:
@@ -169,7 +206,10 @@ class ResumeVerifier:
             self._pinned_step = step
 
     def sample_weights(self) -> None:
-        """Sample the state of a snapshot. Without verification, only the first one and those for checkpoints need that."""
+        """Sample the state of a snapshot.
+
+        Without verification, only the first one and those for checkpoints need that.
+        """
         if self._environment.role is not None or self._environment.trial is not None:
             return
         if not (self._is_active and self._is_in_lockstep):
@@ -184,8 +224,17 @@ class ResumeVerifier:
                 base, step, after = self._arriving.popleft()
                 if not base.has_sketch and has_trained(base.sample.wait(), after.wait()):
                     base.has_sketch = True
-                    header = SketchHeader(base.step, step, self._place.generation, self._place.world_size, self._step_seconds, self._last)
-                    self._write(SketchFile(header, base.sample.packed + after.packed), base.kept_steps)
+                    header = SketchHeader(
+                        base.step,
+                        step,
+                        self._place.generation,
+                        self._place.world_size,
+                        self._step_seconds,
+                        self._last,
+                    )
+                    self._write(
+                        SketchFile(header, base.sample.packed + after.packed), base.kept_steps
+                    )
 
     def _check_weights(self) -> None:
         while self._unchecked and self._unchecked[0][1].has_arrived():
@@ -196,12 +245,19 @@ class ResumeVerifier:
             if self._earlier_nan_step and not self._nan_since and self._environment.shm:
                 text = NAN_STAGE.format(self._earlier_nan_step)
                 self._earlier_nan_step = 0
-                leave_note(self._environment.shm, self._place.rank, EventReason.DIVERGED, text, text)
+                leave_note(
+                    self._environment.shm, self._place.rank, EventReason.DIVERGED, text, text
+                )
 
     def _write(self, sketch: SketchFile, kept_steps: Collection[int]) -> None:
         assert self._environment.shm is not None
         base_step = sketch.header.base_step
-        slot = self._slots.index(min(self._slots, key=lambda step: (step != base_step, step > 0 and step in kept_steps, step)))
+        slot = self._slots.index(
+            min(
+                self._slots,
+                key=lambda step: (step != base_step, step > 0 and step in kept_steps, step),
+            )
+        )
         self._slots[slot] = base_step
         with contextlib.suppress(OSError):  # then the resume says that it has no sketch
             write_sketch(self._environment.shm, self._place.rank, slot, sketch)
@@ -213,7 +269,10 @@ class ResumeVerifier:
                 self._newest = LateSample([*self._select_leaves(), *_select_hints(metrics)])
             except Exception as error:
                 # A part's own code may raise anything, and the next snapshot reports what matters.
-                self._newest, self._problem = LateSample(()), f"KeepStep cannot sample the state ({type(error).__name__})"
+                self._newest, self._problem = (
+                    LateSample(()),
+                    f"KeepStep cannot sample the state ({type(error).__name__})",
+                )
                 self.forget_selections()
             self._unchecked.append((self._stage.job_steps, self._newest))
             self.sample_seconds = time.perf_counter() - begun
@@ -226,8 +285,14 @@ class ResumeVerifier:
             ):  # reading its state may start an epoch
                 continue
             if name not in self._selections:
-                self._selections[name] = self._framework.choose_samples(name, part) or select_from_state
-            if self._selections[name] is select_from_state and hasattr(part, "state_dict") and not self._is_in_lockstep:
+                self._selections[name] = (
+                    self._framework.choose_samples(name, part) or select_from_state
+                )
+            if (
+                self._selections[name] is select_from_state
+                and hasattr(part, "state_dict")
+                and not self._is_in_lockstep
+            ):
                 continue
             for path, kind, leaf in self._selections[name](part):
                 yield name + path, kind, leaf
@@ -235,7 +300,9 @@ class ResumeVerifier:
     # -- comparing
 
     def _survey_slots(self) -> None:
-        """Take over the sketches of earlier generations, except those of steps that this one makes again."""
+        """Take over the sketches of earlier generations, except those of steps that this one makes
+        again.
+        """
         shm = self._environment.shm
         rank = self._place.rank
         assert shm is not None
@@ -268,7 +335,9 @@ class ResumeVerifier:
 
     def _find_obstacle(self, sketch: SketchFile | None, saved_world_size: int | None) -> str | None:
         """Return why there is nothing to compare."""
-        if saved_world_size is not None or (sketch and sketch.header.world_size != self._place.world_size):
+        if saved_world_size is not None or (
+            sketch and sketch.header.world_size != self._place.world_size
+        ):
             return "The number of ranks has changed, so no step can have the same result"
         names = self._stage.settings.changed_names
         if names:
@@ -280,7 +349,10 @@ class ResumeVerifier:
         if sketch is not None and sketch.header.generation == self._origin.get("generation"):
             return None
         if self._last and self._last.has_passed:
-            return f"An earlier resume of this stage was {self._last}, so KeepStep did not go back to repeat a step"
+            return (
+                f"An earlier resume of this stage was {self._last}, "
+                "so KeepStep did not go back to repeat a step"
+            )
         return self._problem or "No recorded update was repeated"
 
     def _compare(self, sketch: SketchFile, repeated: LateSample) -> None:
@@ -292,21 +364,31 @@ class ResumeVerifier:
         updates = self._framework.count_device_updates()
         try:
             before, rest = unpack_sample(sketch.body)
-            verification, detail, _ = compare_step(before, unpack_sample(rest)[0], repeated.wait(), updates)
+            verification, detail, _ = compare_step(
+                before, unpack_sample(rest)[0], repeated.wait(), updates
+            )
         except (ValueError, TypeError, LookupError):
             verification = Verification.UNVERIFIED
             detail = "has a sketch that cannot be read"
         if verification is not Verification.UNVERIFIED or self._last is None:
             self._last = verification
             with self._lock:
-                self._write(replace(sketch, header=replace(sketch.header, last_verification=verification)), ())
+                self._write(
+                    replace(sketch, header=replace(sketch.header, last_verification=verification)),
+                    (),
+                )
         self._publish(verification, step, f"Step {step} {detail}")
 
     def _publish(self, verification: Verification, step: int | None, detail: str) -> None:
         assert self._environment.shm is not None
-        verdict = StepVerdict(self._place.generation, verification, step, cut_text(detail, MAX_DETAIL))
+        verdict = StepVerdict(
+            self._place.generation, verification, step, cut_text(detail, MAX_DETAIL)
+        )
         with contextlib.suppress(OSError):  # then the coordinator reports that there is none
-            write_atomically(NodeFiles(self._environment.shm).verification(self._place.rank), json.dumps(vars(verdict)).encode())
+            write_atomically(
+                NodeFiles(self._environment.shm).verification(self._place.rank),
+                json.dumps(vars(verdict)).encode(),
+            )
 
 
 def _select_hints(metrics: Mapping[str, Any]) -> SelectedLeaves:

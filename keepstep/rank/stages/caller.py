@@ -33,10 +33,14 @@ _UNKEYED_IN_0_2 = frozenset({"steps", "step", "epoch"})
 
 @dataclass(frozen=True)
 class StageCaller:
-    """``label`` is for messages, such as "train.py:31, fold=2". ``loops`` has the (file, line) of each loop over stages.
+    """``label`` is for messages, such as "train.py:31, fold=2".
 
-    ``aliases`` maps the hashes that release 0.2 may have saved for this stage to those in ``key``. ``former`` has the place, loops
-    and sources as that release saw them. ``hides_loops``: the values of a loop could not be read."""
+    ``loops`` has the (file, line) of each loop over stages.
+
+    ``aliases`` maps the hashes that release 0.2 may have saved for this stage to those in ``key``.
+    ``former`` has the place, loops and sources as that release saw them. ``hides_loops``: the
+    values of a loop could not be read.
+    """
 
     key: StageKey
     label: str
@@ -48,14 +52,22 @@ class StageCaller:
     def update_key(self, saved: StageKey) -> StageKey:
         """Return a saved key with today's hashes in place of those of an earlier release."""
         has_no_values = self.hides_loops and not self.key.loops
-        if self.former and saved.place == self.former.place and (has_no_values or saved.loops == self.former.loops):
+        if (
+            self.former
+            and saved.place == self.former.place
+            and (has_no_values or saved.loops == self.former.loops)
+        ):
             saved = replace(saved, place=self.key.place, loops=self.key.loops)
         return replace(
-            saved, command=self.aliases.get(saved.command, saved.command), details=self.aliases.get(saved.details, saved.details)
+            saved,
+            command=self.aliases.get(saved.command, saved.command),
+            details=self.aliases.get(saved.details, saved.details),
         )
 
     def move_here(self, saved: StageKey) -> StageKey:
-        """Return a saved key as if its stage had begun in this place, which may be outside its loops."""
+        """Return a saved key as if its stage had begun in this place, which may be outside its
+        loops.
+        """
         here = self.former if self.former and self.former.sources == saved.sources else self.key
         return replace(saved, place=here.place, loops=self.key.loops and saved.loops)
 
@@ -68,9 +80,13 @@ def find_caller() -> StageCaller:
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
     name = os.environ.get(NAME_VARIABLE, "")
     if name:
-        return StageCaller(StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops))
+        return StageCaller(
+            StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops)
+        )
     # All ranks need the same key.
-    argv = [word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))]
+    argv = [
+        word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))
+    ]
     shell, variables = _describe_shell()
     key = replace(
         place,
@@ -86,16 +102,25 @@ def find_caller() -> StageCaller:
         aliases[_hash([former, argv, lines])] = key.details
     return StageCaller(
         key,
-        ", ".join([*lines[-1:], *(value for value in values[:4] if len(value) <= 60)]) or os.path.basename(sys.argv[0]),
+        ", ".join([*lines[-1:], *(value for value in values[:4] if len(value) <= 60)])
+        or os.path.basename(sys.argv[0]),
         frozenset(loops),
         aliases,
-        former=_describe_place([call for call in calls if not is_installed(call.file)], _UNKEYED_IN_0_2)[0],
-        hides_loops=any(call.local_variables is None and read_surroundings(call).loops for call in calls),
+        former=_describe_place(
+            [call for call in calls if not is_installed(call.file)], _UNKEYED_IN_0_2
+        )[0],
+        hides_loops=any(
+            call.local_variables is None and read_surroundings(call).loops for call in calls
+        ),
     )
 
 
-def _describe_place(calls: list[UserFrame], unkeyed: frozenset[str] = frozenset()) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
-    """Return a key with only place, loops and sources, the values of these loops, and their (file, line)."""
+def _describe_place(
+    calls: list[UserFrame], unkeyed: frozenset[str] = frozenset()
+) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
+    """Return a key with only place, loops and sources, the values of these loops, and their (file,
+    line).
+    """
     places = []
     values = []
     sources = []
@@ -110,11 +135,22 @@ def _describe_place(calls: list[UserFrame], unkeyed: frozenset[str] = frozenset(
             if unkeyed.isdisjoint(loop.attributes):
                 loops.add((call.file, loop.line))
                 values += _values(call.local_variables or {}, loop.variables)
-    return StageKey("", place=_hash(places), loops=_hash(values) if values else "", sources=" ".join(sources)), values, loops
+    return (
+        StageKey(
+            "",
+            place=_hash(places),
+            loops=_hash(values) if values else "",
+            sources=" ".join(sources),
+        ),
+        values,
+        loops,
+    )
 
 
 def _list_without_hooks(variables: list[str]) -> list[list[str]]:
-    """Return what the variables could be if our hooks were not on PYTHONPATH, as for `plain` and `tensorflow` in release 0.2."""
+    """Return what the variables could be if our hooks were not on PYTHONPATH, as for `plain` and
+    `tensorflow` in release 0.2.
+    """
     folder = os.environ.get(FOLDER_VARIABLE)
     if not folder:
         return []
@@ -137,26 +173,40 @@ def _program(words: list[str]) -> list[str]:
 
 
 def _values(variables: dict[str, Any], names: list[str]) -> list[str]:
-    return [f"{name}={text}" for name in names if (text := _stable_text(variables.get(name), _DEPTH)) is not None]
+    return [
+        f"{name}={text}"
+        for name in names
+        if (text := _stable_text(variables.get(name), _DEPTH)) is not None
+    ]
 
 
 def _stable_text(value: Any, depth: int) -> str | None:
-    """Return the parts of a loop's value that are the same in every process, or None if there are none."""
+    """Return the parts of a loop's value that are the same in every process, or None if there are
+    none.
+    """
     if isinstance(value, Number | str | PurePath):
         return str(value)
     if depth and isinstance(value, dict | list | tuple) and len(value) <= _ITEMS:
-        texts = [_stable_text(item, depth - 1) for item in (value.items() if isinstance(value, dict) else value)]
+        texts = [
+            _stable_text(item, depth - 1)
+            for item in (value.items() if isinstance(value, dict) else value)
+        ]
         return f"({', '.join(filter(None, texts))})" if any(texts) else None
     return None
 
 
 def _describe_shell() -> tuple[str, list[str]]:
-    """Return (a hash of the job's command, the variables that it has given to this process). Both are empty if this is that command."""
+    """Return (a hash of the job's command, the variables that it has given to this process).
+
+    Both are empty if this is that command.
+    """
     with contextlib.suppress(OSError):
         if hasattr(os, "getsid") and (rank := os.getsid(0)) != os.getpid():
             # Of the launcher, whose variables /proc would show.
             is_fork = os.path.samefile(f"/proc/{rank}/exe", "/proc/self/exe")
-            added = set() if is_fork else set(_read("self", "environ")) - set(_read(rank, "environ"))
+            added = (
+                set() if is_fork else set(_read("self", "environ")) - set(_read(rank, "environ"))
+            )
             # The tool's imports name caches on this node.
             if LAUNCH_VARIABLE in os.environ and (tmp := os.environ.get("TMPDIR")):
                 added = {entry for entry in added if tmp not in entry}

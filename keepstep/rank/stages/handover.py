@@ -1,4 +1,7 @@
-"""What one stage of a rank leaves to the next, within a generation. It is a file, because the next stage may be another process."""
+"""What one stage of a rank leaves to the next, within a generation.
+
+It is a file, because the next stage may be another process.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,10 @@ class StageHandover:
         write_atomically(NodeFiles(shm).stages(rank), json.dumps(asdict(self)).encode())
 
     def agree_on_snapshot(self, store: Any, world_size: int) -> None:
-        """Take the fallback unless all ranks have the same snapshot. A script may change the model on one rank after its last step."""
+        """Take the fallback unless all ranks have the same snapshot.
+
+        A script may change the model on one rank after its last step.
+        """
         if hasattr(store, "add"):
             key = f"keepstep/handover/{len(self.used)}"
             self._compare(store, key)
@@ -74,18 +80,28 @@ class StageHandover:
         self.agreed = None
 
     def _compare(self, store: Any, key: str) -> tuple[int, int]:
-        """Return (snapshot, fallback). After rounds, these are the newest that any rank has named so far."""
+        """Return (snapshot, fallback).
+
+        After rounds, these are the newest that any rank has named so far.
+        """
         if self.agreed is None:
             return self.snapshot, self.fallback
-        return _raise_to(store, f"{key}/newest", self.snapshot), _raise_to(store, f"{key}/agreed", self.agreed)
+        return _raise_to(store, f"{key}/newest", self.snapshot), _raise_to(
+            store, f"{key}/agreed", self.agreed
+        )
 
     def wait_for_node(self, shm: Path, place: RankPosition) -> None:
-        """Wait until all ranks of this node have made the same call. The job's time limits end the wait. Raises OSError."""
+        """Wait until all ranks of this node have made the same call.
+
+        The job's time limits end the wait. Raises OSError.
+        """
         self.barriers += 1
         self.write(shm, place.rank)
         first = place.rank - place.local_rank
         for rank in range(first, first + place.local_world_size):
-            while (other := read_handover(shm, rank, self.generation)) is None or other.barriers < self.barriers:
+            while (
+                other := read_handover(shm, rank, self.generation)
+            ) is None or other.barriers < self.barriers:
                 time.sleep(POLL_S)
 
 
@@ -107,7 +123,10 @@ def read_handover(shm: Path, rank: int, generation: int) -> StageHandover | None
 
 
 def note_finished(shm: Path, key: StageKey) -> None:
-    """Record for later generations that a stage has ended well. Its last snapshot was taken before anyone knew. Raises OSError."""
+    """Record for later generations that a stage has ended well.
+
+    Its last snapshot was taken before anyone knew. Raises OSError.
+    """
     _finished_path(shm, key).touch()
 
 
@@ -122,7 +141,9 @@ def _finished_path(shm: Path, key: StageKey) -> Path:
 def hold_checkpoint(shm: Path, staged: str) -> None:
     """Link a staged checkpoint into a folder that lasts until ``release_checkpoints``.
 
-    The agent frees the original once the newest stage is restored. If that has nothing left to train, the next one needs it too."""
+    The agent frees the original once the newest stage is restored. If that has nothing left to
+    train, the next one needs it too.
+    """
     held = NodeFiles(shm).held(staged)
     with contextlib.suppress(OSError):
         held.mkdir(exist_ok=True)

@@ -1,4 +1,6 @@
-"""Leads one rank through the stages of its job: finds the state of each stage, and hands the states of all on to the next one."""
+"""Leads one rank through the stages of its job: finds the state of each stage, and hands the states
+of all on to the next one.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,15 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig, RestoreConfig
 from keepstep.protocol.report import Source
 from keepstep.rank.stages.caller import NAME_VARIABLE, StageCaller, find_caller
-from keepstep.rank.stages.handover import UNSAVED, StageHandover, StageOutcome, has_finished, hold_checkpoint, note_finished, read_handover
+from keepstep.rank.stages.handover import (
+    UNSAVED,
+    StageHandover,
+    StageOutcome,
+    has_finished,
+    hold_checkpoint,
+    note_finished,
+    read_handover,
+)
 from keepstep.rank.stages.restore import read_state, unpack_rank_stages
 from keepstep.reasons import EventReason
 from keepstep.snapshot.reading.reader import RestoredState
@@ -26,44 +36,58 @@ from keepstep.state.tree import StateError, StateUnavailable
 PENDING_POLL_S = 0.002
 MAX_AUTOMATIC_STAGES = 10  # from one place. Each snapshot holds them all
 BROKEN_OFF = (
-    "keepstep.start: an earlier process of this rank failed or was killed during training, but the job's shell script went on. "
+    "keepstep.start: an earlier process of this rank failed or was killed during training, "
+    "but the job's shell script went on. "
     "Put `set -e` at the top of that script, so that KeepStep sees the failure and can resume"
 )
 STARTED = "Stage {number} ({label}) starts after step {step} of the job"
-REPLAYED = "Stage {number} ({label}) finished before the restart. It gets its final state back, from its step {steps}"
+REPLAYED = (
+    "Stage {number} ({label}) finished before the restart. "
+    "It gets its final state back, from its step {steps}"
+)
 NOT_RESUMED = (
-    "Stage {old} had not finished at its step {steps}, but the script went on with another command, place or loop value, or with "
-    "other hyperparameters ({label}). So this is a new stage, and it starts from scratch. "
+    "Stage {old} had not finished at its step {steps}, "
+    "but the script went on with another command, place or loop value, "
+    "or with other hyperparameters ({label}). "
+    "So this is a new stage, and it starts from scratch. "
     "If it is the same training, give it a name with the variable " + NAME_VARIABLE
 )
 GUESSED = (
-    "The command of stage {number} ({label}) differs from before the restart. KeepStep takes it for the same training, and resumes its "
-    "step {steps}. If it is another one, the result is wrong. Give each stage a name with the variable " + NAME_VARIABLE
+    "The command of stage {number} ({label}) differs from before the restart. "
+    "KeepStep takes it for the same training, and resumes its step {steps}. "
+    "If it is another one, the result is wrong. Give each stage a name with the variable "
+    + NAME_VARIABLE
 )
 TRAINS_AGAIN = (
-    "Stage {number} ({label}) had finished at its step {steps}, but it trains on after the restart. Unless you raised its length, the "
-    "result differs. Check the condition that ends its loop before each step, and base it on `run.steps` and the parts"
+    "Stage {number} ({label}) had finished at its step {steps}, "
+    "but it trains on after the restart. Unless you raised its length, the result differs. "
+    "Check the condition that ends its loop before each step, "
+    "and base it on `run.steps` and the parts"
 )
 AFTER_FAILURE = (
-    "The training at {failed} failed, but the job went on with the one at {label}. If that needs the first one's result, "
-    "it may be wrong. To stop at a failure, put `set -e` into your shell script"
+    "The training at {failed} failed, but the job went on with the one at {label}. "
+    "If that needs the first one's result, it may be wrong. "
+    "To stop at a failure, put `set -e` into your shell script"
 )
 DROPS_REPLICAS = (
-    "Each rank had its own weights at step {step}, and the job now has fewer ranks. Training goes on without the replicas of the ranks "
-    "from {count} on. If you need them, run the job with its old size from an earlier checkpoint"
+    "Each rank had its own weights at step {step}, and the job now has fewer ranks. "
+    "Training goes on without the replicas of the ranks from {count} on. "
+    "If you need them, run the job with its old size from an earlier checkpoint"
 )
 _NAME_IT = f"Give each training a name with the variable {NAME_VARIABLE}, or use a sweep"
 OTHER_TRIAL = (
-    "The training at {label} has other hyperparameters than the saved one ({names}), so it does not get that state. "
-    "To resume, choose the same values at each start. If it is the same training, give it a name with the variable " + NAME_VARIABLE
+    "The training at {label} has other hyperparameters than the saved one ({names}), "
+    "so it does not get that state. To resume, choose the same values at each start. "
+    "If it is the same training, give it a name with the variable " + NAME_VARIABLE
 )
 OTHER_VALUES = (
     "The training at {label} gets a state that was trained with other hyperparameters ({names}). "
     "If it is another trial of a search, its result is wrong. " + _NAME_IT
 )
 BY_ORDER = (
-    "The script trains several times, and the training at {label} gets a state from before the restart. KeepStep cannot compare "
-    "all of its data and settings. If the script has chosen others this time, its result is wrong. " + _NAME_IT
+    "The script trains several times, and the training at {label} gets a state from before the "
+    "restart. KeepStep cannot compare all of its data and settings. "
+    "If the script has chosen others this time, its result is wrong. " + _NAME_IT
 )
 
 
@@ -72,13 +96,20 @@ class TooManyTrainings(StateError):
 
 
 def read_pending_keys(environment: RankConfig) -> list[StageKey]:
-    """Return the keys of the restored stages that no process has begun yet. It needs no claim. Raises StateError."""
+    """Return the keys of the restored stages that no process has begun yet.
+
+    It needs no claim. Raises StateError.
+    """
     if environment.restore is None or environment.shm is None:
         return []
     handover = read_handover(environment.shm, environment.place.rank, environment.place.generation)
     if handover is None or handover.restored is None:
         return StageSequence.take_over_or_exit(environment, 0.0, None, lambda *_: None).read_keys()
-    return [StageKey(*fields) for index, (fields, _) in enumerate(handover.restored) if index not in handover.used]
+    return [
+        StageKey(*fields)
+        for index, (fields, _) in enumerate(handover.restored)
+        if index not in handover.used
+    ]
 
 
 class StageSequence:
@@ -86,7 +117,13 @@ class StageSequence:
 
     ``store`` is the adapter's, and ``warn`` is ``RankReporter.warn``."""
 
-    def __init__(self, environment: RankConfig, handover: StageHandover, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
+    def __init__(
+        self,
+        environment: RankConfig,
+        handover: StageHandover,
+        store: Any,
+        warn: Callable[[EventReason, str, str], None],
+    ) -> None:
         self._environment = environment
         self._store = store
         self._warn = warn
@@ -102,7 +139,11 @@ class StageSequence:
 
     @classmethod
     def take_over_or_exit(
-        cls, environment: RankConfig, started_at: float, store: Any, warn: Callable[[EventReason, str, str], None]
+        cls,
+        environment: RankConfig,
+        started_at: float,
+        store: Any,
+        warn: Callable[[EventReason, str, str], None],
     ) -> StageSequence:
         """Continue where this rank's previous process has left off, if there was one.
 
@@ -135,12 +176,16 @@ class StageSequence:
 
     @property
     def is_replayed(self) -> bool:
-        """Whether a later stage has saved the newest state, so that the script only passes through this one."""
+        """Whether a later stage has saved the newest state, so that the script only passes through
+        this one.
+        """
         return not self._saved_last
 
     @property
     def others_are_elastic(self) -> bool:
-        return all(stage.own.elastic for index, stage in enumerate(self._all) if index != self._current)
+        return all(
+            stage.own.elastic for index, stage in enumerate(self._all) if index != self._current
+        )
 
     @property
     def begun(self) -> int:
@@ -149,11 +194,16 @@ class StageSequence:
 
     @property
     def restored_steps(self) -> int:
-        """The steps in the saved state of the current stage, or of the next one if none has begun."""
+        """The steps in the saved state of the current stage, or of the next one if none
+        has begun.
+        """
         return self._all[self._current].steps if self._all else self.expected_steps()
 
     def expected_steps(self) -> int:
-        """Return the steps that the next stage has finished before the restart. It waits for no other rank."""
+        """Return the steps that the next stage has finished before the restart.
+
+        It waits for no other rank.
+        """
         handover = self._handover
         begin = self._environment.restore
         if begin is None:
@@ -169,12 +219,22 @@ class StageSequence:
         return 0 if index is None else handover.restored[index][1]
 
     def read_unfinished(self) -> list[SavedStage]:
-        """Return the restored stages that are still to come, or none if the last one has finished. Raises StateError."""
+        """Return the restored stages that are still to come, or none if the last one has finished.
+
+        Raises StateError.
+        """
         stages, last = self._peek()
-        return [] if self._has_finished(stages[last].key) else stages[max(self._handover.used, default=UNSAVED) + 1 :]
+        return (
+            []
+            if self._has_finished(stages[last].key)
+            else stages[max(self._handover.used, default=UNSAVED) + 1 :]
+        )
 
     def skip(self, key: StageKey) -> None:
-        """Pass over the restored stage with this key. Later snapshots still hold its state. Raises StateError."""
+        """Pass over the restored stage with this key.
+
+        Later snapshots still hold its state. Raises StateError.
+        """
         for index, saved in enumerate(self.read_keys()):
             if saved == key and index not in self._handover.used:
                 self._handover.used.append(index)
@@ -194,9 +254,11 @@ class StageSequence:
 
     @contextlib.contextmanager
     def begin(self, parts: Mapping[str, Any], elastic: bool) -> Iterator[SavedStage | None]:
-        """Begin the next stage, and yield its saved state if it has one. Read the arrays of its parts before the block ends.
+        """Begin the next stage, and yield its saved state if it has one.
 
-        Raises StateError, and SystemExit if the job is being stopped."""
+        Read the arrays of its parts before the block ends. Raises StateError, and SystemExit if the
+        job is being stopped.
+        """
         try:
             yield self._begin(parts, elastic)
         except StateError as error:
@@ -223,12 +285,21 @@ class StageSequence:
         self._current = len(stages) if index is None else index
         self._saved_last = index in (None, last)
         generators = [name for name, part in parts.items() if is_generator(part)]
-        mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, {}, RankLocalState(), bool(saved and saved.finished))
+        mine = SavedStage(
+            self.caller.key,
+            saved.steps if saved else 0,
+            generators,
+            {},
+            RankLocalState(),
+            bool(saved and saved.finished),
+        )
         self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
         handover.used.append(self._current)
         if handover.failed_label:
             self._warn(
-                EventReason.STATE_CHANGED, AFTER_FAILURE, AFTER_FAILURE.format(failed=handover.failed_label, label=self.caller.label)
+                EventReason.STATE_CHANGED,
+                AFTER_FAILURE,
+                AFTER_FAILURE.format(failed=handover.failed_label, label=self.caller.label),
             )
         if saved is None and self.is_automatic:
             self._check_new_trial()
@@ -238,7 +309,8 @@ class StageSequence:
         self._write(StageOutcome.OPEN)
         if saved is not None and (names := set(saved.shared) | set(saved.own.parts)) != set(parts):
             raise StateError(
-                f"restore: step {saved.steps} has the parts {sorted(names)}, but the script passes {sorted(parts)}. Pass the same parts"
+                f"restore: step {saved.steps} has the parts {sorted(names)}, "
+                f"but the script passes {sorted(parts)}. Pass the same parts"
             )
         if is_guess:
             self._say(EventReason.STATE_CHANGED, GUESSED)
@@ -253,24 +325,40 @@ class StageSequence:
 
     def _find_siblings(self, key: StageKey) -> dict[int, StageKey]:
         """Return the keys of the other stages with the same origin, by index."""
-        return {index: stage.key for index, stage in enumerate(self._all) if index != self._current and has_same_origin(key, stage.key)}
+        return {
+            index: stage.key
+            for index, stage in enumerate(self._all)
+            if index != self._current and has_same_origin(key, stage.key)
+        }
 
     def _check_new_trial(self) -> None:
-        """Warn if only its hyperparameters keep the current stage from a saved state, or if an earlier trial may have got its state.
+        """Warn if only its hyperparameters keep the current stage from a saved state, or if an
+        earlier trial may have got its state.
 
-        Raises TooManyTrainings."""
+        Raises TooManyTrainings.
+        """
         key = self.caller.key
         siblings = self._find_siblings(key)
         for index, other in siblings.items():
-            is_candidate = index not in self._handover.used and (key.command, key.loops) == (other.command, other.loops)
-            if is_candidate and (names := find_differences(key.hyperparameters, other.hyperparameters)):
+            is_candidate = index not in self._handover.used and (key.command, key.loops) == (
+                other.command,
+                other.loops,
+            )
+            if is_candidate and (
+                names := find_differences(key.hyperparameters, other.hyperparameters)
+            ):
                 self._warn_for_place(OTHER_TRIAL, names)
-            was_restored = index in self._handover.used and index < len(self._handover.restored or ())
+            was_restored = index in self._handover.used and index < len(
+                self._handover.restored or ()
+            )
             # Only now do we know that this place trains several times.
             if was_restored and key.command == other.command:
                 self._warn_for_place(BY_ORDER, [])
         if len(siblings) >= MAX_AUTOMATIC_STAGES:
-            raise TooManyTrainings(f"snapshots already hold {MAX_AUTOMATIC_STAGES} trainings from this place in the script")
+            raise TooManyTrainings(
+                f"snapshots already hold {MAX_AUTOMATIC_STAGES} trainings from this place in the "
+                "script"
+            )
 
     def warn_if_doubtful(self, saved: SavedStage, changed_settings: list[str]) -> None:
         """Warn if the state that the current stage has loaded may be that of another trial."""
@@ -288,14 +376,24 @@ class StageSequence:
         elif self.is_automatic:
             follows_new_stage = self._current < max(self._handover.used)  # it may build on that one
             # If the loop skips that one.
-            may_be_next_trial = bool(self.caller.loops) and not key.loops and self._has_finished(saved.key)
-            if follows_new_stage or may_be_next_trial or any(other.command == saved.key.command for other in siblings):
+            may_be_next_trial = (
+                bool(self.caller.loops) and not key.loops and self._has_finished(saved.key)
+            )
+            if (
+                follows_new_stage
+                or may_be_next_trial
+                or any(other.command == saved.key.command for other in siblings)
+            ):
                 self._warn_for_place(BY_ORDER, [])
         elif saved.key in siblings or self.caller.hides_loops:
             self._warn_for_place(BY_ORDER, [])
 
     def _warn_for_place(self, text: str, names: list[str]) -> None:
-        self._warn(EventReason.STATE_CHANGED, self.caller.key.place + text, text.format(label=self.caller.label, names=", ".join(names)))
+        self._warn(
+            EventReason.STATE_CHANGED,
+            self.caller.key.place + text,
+            text.format(label=self.caller.label, names=", ".join(names)),
+        )
 
     def first_step(self) -> None:
         """Note that the current stage, or a script without state, has trained in this process."""
@@ -306,24 +404,45 @@ class StageSequence:
         if self._all and self._all[self._current].finished:
             self._say(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
 
-    def pack(self, shared: dict[str, Any], own: RankLocalState, steps: int) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the trees of a snapshot, from those of the current stage after its step ``steps``."""
+    def pack(
+        self, shared: dict[str, Any], own: RankLocalState, steps: int
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the trees of a snapshot, from those of the current stage after its step
+        ``steps``.
+        """
         stages = self._all.copy()
         mine = self._all[self._current]
         stages[self._current] = SavedStage(mine.key, steps, mine.generators, shared, own)
         return pack_stages(stages, self._current)
 
-    def end(self, job_steps: int, regular: int, last: int, stopped: bool, agreed: int | None) -> None:
-        """End the current stage. ``regular`` and ``last`` are the job's steps of its snapshots: the last one that its loop took, and the
-        one with its final state. 0: there is none. ``agreed``: see ``StageHandover``."""
+    def end(
+        self, job_steps: int, regular: int, last: int, stopped: bool, agreed: int | None
+    ) -> None:
+        """End the current stage.
+
+        ``regular`` and ``last`` are the job's steps of its snapshots: the last one that its loop
+        took, and the one with its final state. 0: there is none. ``agreed``: see ``StageHandover``.
+        """
         handover = self._handover
         shm = self._environment.shm
         if job_steps > handover.step and self._all:
-            handover.fallback, handover.snapshot = regular or handover.snapshot, last or handover.snapshot
+            handover.fallback, handover.snapshot = (
+                regular or handover.snapshot,
+                last or handover.snapshot,
+            )
             handover.agreed = agreed
-        if self._all and self._saved_last and (job_steps > handover.step or self._all[self._current].steps):
+        if (
+            self._all
+            and self._saved_last
+            and (job_steps > handover.step or self._all[self._current].steps)
+        ):
             handover.trained_to = job_steps
-        if self._all and self.is_automatic and job_steps == handover.step and not self.restored_steps:
+        if (
+            self._all
+            and self.is_automatic
+            and job_steps == handover.step
+            and not self.restored_steps
+        ):
             handover.used[-1] = UNSAVED  # an attempt that failed at once, as for lack of memory
         elif self._all and shm is not None and not stopped:
             with contextlib.suppress(OSError):
@@ -340,7 +459,10 @@ class StageSequence:
         self._handover.failed_label = self.caller.label
 
     def abandon(self, job_steps: int, snapshot: int, agreed: int | None) -> None:
-        """End the current stage, although its training goes on. ``snapshot``: the job's step of its newest one, or 0."""
+        """End the current stage, although its training goes on.
+
+        ``snapshot``: the job's step of its newest one, or 0.
+        """
         handover = self._handover
         if not self._all:
             return
@@ -355,19 +477,36 @@ class StageSequence:
         self._saved_last = True
         self._write(StageOutcome.FINISHED)
 
-    def _find(self, caller: StageCaller, keys: list[StageKey], saved: list[StageKey]) -> tuple[int | None, bool]:
-        """Return (the index that ``caller`` continues or None, whether that is a guess). ``keys`` stand for ``saved`` in comparisons."""
+    def _find(
+        self, caller: StageCaller, keys: list[StageKey], saved: list[StageKey]
+    ) -> tuple[int | None, bool]:
+        """Return (the index that ``caller`` continues or None, whether that is a guess).
+
+        ``keys`` stand for ``saved`` in comparisons.
+        """
         keys = [caller.update_key(key) for key in keys]
         index = find_stage(caller.key, keys, self._handover.used)
         if index is not None:
             return index, False
-        if caller.key.hyperparameters and not self.upcoming.must_match(self._environment.place.world_size):
-            return self._find(replace(caller, key=replace(caller.key, hyperparameters="")), keys, saved)
+        if caller.key.hyperparameters and not self.upcoming.must_match(
+            self._environment.place.world_size
+        ):
+            return self._find(
+                replace(caller, key=replace(caller.key, hyperparameters="")), keys, saved
+            )
         index = guess_stage(caller.key, keys, self._handover.used)
-        return (index, True) if index == len(keys) - 1 and not self._has_finished(saved[-1]) else (None, False)
+        return (
+            (index, True)
+            if index == len(keys) - 1 and not self._has_finished(saved[-1])
+            else (None, False)
+        )
 
     def _find_own(self, state: RestoredState) -> Any:
-        return state.ranks[self._environment.place.rank % len(state.ranks)] if state.ranks else state.own
+        return (
+            state.ranks[self._environment.place.rank % len(state.ranks)]
+            if state.ranks
+            else state.own
+        )
 
     def _has_finished(self, key: StageKey) -> bool:
         return self._environment.shm is not None and has_finished(self._environment.shm, key)
@@ -393,8 +532,16 @@ class StageSequence:
         self._is_resized = bool(state.ranks)
         stages, last = unpack_rank_stages(self._environment, state, elastic)
         place = self._environment.place
-        if place.rank == 0 and len(state.ranks or ()) > place.world_size and any(stage.own.has_own_replica for stage in stages):
-            self._warn(EventReason.STATE_CHANGED, DROPS_REPLICAS, DROPS_REPLICAS.format(step=state.step, count=place.world_size))
+        if (
+            place.rank == 0
+            and len(state.ranks or ()) > place.world_size
+            and any(stage.own.has_own_replica for stage in stages)
+        ):
+            self._warn(
+                EventReason.STATE_CHANGED,
+                DROPS_REPLICAS,
+                DROPS_REPLICAS.format(step=state.step, count=place.world_size),
+            )
         if not handover.snapshot and begin is not None and begin.source_folders is not None:
             for stage in stages:
                 # Imported state gains nothing by passing through a job.
@@ -435,15 +582,26 @@ class StageSequence:
         elif saved is None and self.has_others:
             self._say(EventReason.STAGE_STARTED, STARTED)
             for index, stage in enumerate(self._all):
-                if index not in self._handover.used and not stage.finished and not self._has_finished(stage.key):
-                    text = NOT_RESUMED.format(old=index + 1, steps=stage.steps, label=self.caller.label)
+                if (
+                    index not in self._handover.used
+                    and not stage.finished
+                    and not self._has_finished(stage.key)
+                ):
+                    text = NOT_RESUMED.format(
+                        old=index + 1, steps=stage.steps, label=self.caller.label
+                    )
                     self._warn(EventReason.STATE_CHANGED, f"stage {index}", text)
 
     def _say(self, reason: EventReason, text: str) -> None:
         self._warn(reason, f"stage {self.number}", self._describe(text))
 
     def _describe(self, text: str) -> str:
-        return text.format(number=self.number, label=self.caller.label, step=self.job_steps, steps=self._all[self._current].steps)
+        return text.format(
+            number=self.number,
+            label=self.caller.label,
+            step=self.job_steps,
+            steps=self._all[self._current].steps,
+        )
 
     def _write(self, outcome: StageOutcome) -> None:
         self._handover.outcome = outcome

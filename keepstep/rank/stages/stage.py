@@ -1,4 +1,6 @@
-"""The state of the stage that a rank is in: its parts, its steps, and everything that watches them."""
+"""The state of the stage that a rank is in: its parts, its steps, and everything that
+watches them.
+"""
 
 from __future__ import annotations
 
@@ -27,24 +29,31 @@ from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_stages import HYPERPARAMETERS, SOURCE_FOLDERS, SavedStage
 
 CHANGED = (
-    "The state has changed since run.restore: {found}. A restart from step {step} or later will fail unless the script makes the same "
-    "changes before run.restore. After keepstep.start(), `run.steps` tells which step will be restored"
+    "The state has changed since run.restore: {found}. "
+    "A restart from step {step} or later will fail unless the script makes the same changes "
+    "before run.restore. After keepstep.start(), `run.steps` tells which step will be restored"
 )
 
 
 OPEN_WINDOW = "open_window"  # name of the attached state
 WINDOW_LOST = (
-    "The earlier training ended inside an accumulation window, whose gradients KeepStep could not save. The next update lacks them. "
+    "The earlier training ended inside an accumulation window, "
+    "whose gradients KeepStep could not save. The next update lacks them. "
     "To extend a job exactly, let it end right after an update"
 )
-WORK_AFTER_STEP = "The work at {place} comes after run.step, so a restart can skip it once. Move it before run.step"
+WORK_AFTER_STEP = (
+    "The work at {place} comes after run.step, so a restart can skip it once. "
+    "Move it before run.step"
+)
 RESTARTED_LOOP = (
-    "Training resumed after step {step}, but the loop at {place} always runs its full number of iterations. The job may train longer than"
-    " you asked. Use `while run.steps < N:`, or start the range at `run.steps`"
+    "Training resumed after step {step}, but the loop at {place} always runs its full number "
+    "of iterations. The job may train longer than you asked. "
+    "Use `while run.steps < N:`, or start the range at `run.steps`"
 )
 EMPTY_PASS = (
-    "Training resumed after the last batch of an epoch, so the loader's first pass was empty. Check that the loop at {place} ran once for "
-    "each epoch. If it did not, let run.steps end that loop"
+    "Training resumed after the last batch of an epoch, so the loader's first pass was empty. "
+    "Check that the loop at {place} ran once for each epoch. "
+    "If it did not, let run.steps end that loop"
 )
 
 
@@ -55,11 +64,19 @@ class StepHook(Protocol):
 
 
 class TrainingStage:
-    """One training, from before its ``run.restore`` to its end. ``job_steps`` counts the finished steps of all stages.
+    """One training, from before its ``run.restore`` to its end.
 
-    Nothing that a stage holds may refer back to it. Otherwise its model would stay in memory while the next stage builds its own."""
+    ``job_steps`` counts the finished steps of all stages. Nothing that a stage holds may refer back
+    to it. Otherwise its model would stay in memory while the next stage builds its own.
+    """
 
-    def __init__(self, framework: FrameworkAdapter, stages: StageSequence, reporter: RankReporter, job_steps: int) -> None:
+    def __init__(
+        self,
+        framework: FrameworkAdapter,
+        stages: StageSequence,
+        reporter: RankReporter,
+        job_steps: int,
+    ) -> None:
         self._framework = framework
         self._stages = stages
         self._warn = reporter.warn
@@ -94,7 +111,11 @@ class TrainingStage:
     @property
     def steps(self) -> int:
         """See ``Run.steps``."""
-        return self._stages.expected_steps() if self.steps_elsewhere is None else self.job_steps - self.steps_elsewhere
+        return (
+            self._stages.expected_steps()
+            if self.steps_elsewhere is None
+            else self.job_steps - self.steps_elsewhere
+        )
 
     @property
     def delays_snapshot(self) -> bool:
@@ -124,19 +145,26 @@ class TrainingStage:
             self._originals = originals = OriginalArrays(given)
             SOURCES.folders = saved.own.attached.get(SOURCE_FOLDERS) if saved else None
             if saved is not None:
-                saved.own.replaced = originals.guess_replaced(given, saved.own.attached.get("in_place") or ()) | saved.own.replaced
+                saved.own.replaced = (
+                    originals.guess_replaced(given, saved.own.attached.get("in_place") or ())
+                    | saved.own.replaced
+                )
                 with restrict_pickle(SOURCES.is_imported):
                     parts = self._framework.apply(parts, saved.shared, saved.own)
                 self._framework.reseed(saved.reseed, parts, rank)
                 self._restored_attached = saved.own.attached
         self.job_steps = self._stages.job_steps
         self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
-        parts = self._refill(given, originals.put_back(self._adapt_to_script(parts), saved.own if saved else None))
+        parts = self._refill(
+            given, originals.put_back(self._adapt_to_script(parts), saved.own if saved else None)
+        )
         hashes = self._stages.caller.key.hyperparameters
         if hashes:
             self.attach(HYPERPARAMETERS, lambda: hashes)
         if saved is not None:
-            self._stages.warn_if_doubtful(saved, self.settings.changed_names or self.settings.redrawn_names)
+            self._stages.warn_if_doubtful(
+                saved, self.settings.changed_names or self.settings.redrawn_names
+            )
         self._parts, self.elastic = parts, elastic and self._stages.others_are_elastic
         self._structure = self._framework.structure(parts)
         self.window = WindowWatch(self._framework, parts, self._warn_unsaved)
@@ -147,13 +175,19 @@ class TrainingStage:
 
     def watch_script(self, world_size: int) -> None:
         """Look out for state that is not saved, and for the ends of epochs."""
-        self.watch = UnsavedStateWatch(self._framework, self._warn_unsaved, self.steps, self._in_place)
+        self.watch = UnsavedStateWatch(
+            self._framework, self._warn_unsaved, self.steps, self._in_place
+        )
         self.epoch_ends = EpochEndTracker(self.parts, world_size)
         self._hooks = self._list_hooks()
 
     def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
-        """Give the restored parts the settings that the user has changed, and fetch the best model from an earlier folder."""
-        move = FolderRelocation(self.attach("location", partial(dict, current_folders())) or current_folders())
+        """Give the restored parts the settings that the user has changed, and fetch the best model
+        from an earlier folder.
+        """
+        move = FolderRelocation(
+            self.attach("location", partial(dict, current_folders())) or current_folders()
+        )
         move.copy_best_files()
         record = self.attach("settings", self.settings.state)
         # Such a script may build its parts differently for each step.
@@ -163,9 +197,14 @@ class TrainingStage:
             return self.settings.merge(parts)
 
     def _refill(self, given: dict[str, Any], restored: dict[str, Any]) -> dict[str, Any]:
-        """Put restored values into the lists and dicts that the script changes in place. Return the parts."""
+        """Put restored values into the lists and dicts that the script changes in place.
+
+        Return the parts.
+        """
         names = (self._restored_attached.get("in_place") or ()) if self.steps else given
-        self._in_place = {name: given[name] for name in names if refill_container(given[name], restored[name])}
+        self._in_place = {
+            name: given[name] for name in names if refill_container(given[name], restored[name])
+        }
         self.attach("in_place", partial(list, self._in_place))
         return restored | self._in_place
 
@@ -174,7 +213,11 @@ class TrainingStage:
         known = (self._framework, self.feeds, *(self._parts or {}).values())
         # Not hasattr: Flax's Rngs has an attribute for every name.
         methods = ("step_finished", "changed_since_step")
-        self._listeners = [part for part in known if all(isinstance(getattr(part, name, None), MethodType) for name in methods)]
+        self._listeners = [
+            part
+            for part in known
+            if all(isinstance(getattr(part, name, None), MethodType) for name in methods)
+        ]
         self.weights = WeightsWatch(self._parts or {})
         self._hooks = self._list_hooks()
 
@@ -188,8 +231,15 @@ class TrainingStage:
     # -- steps
 
     def take_parts(self, values: dict[str, Any]) -> dict[str, Any]:
-        """Remove the new parts from the arguments of ``run.step``. Return them once the framework has computed the step."""
-        fresh = {name: values.pop(name) for name, part in self.parts.items() if name in values and is_new_state(values[name], part)}
+        """Remove the new parts from the arguments of ``run.step``.
+
+        Return them once the framework has computed the step.
+        """
+        fresh = {
+            name: values.pop(name)
+            for name, part in self.parts.items()
+            if name in values and is_new_state(values[name], part)
+        }
         warning = self._framework.wait_for_step(self.parts | fresh, fresh)
         if warning:
             reason, text = warning
@@ -222,12 +272,20 @@ class TrainingStage:
         unprotected = loops[:1] if self.epoch_ends.can_delay() else loops
         for loop in unprotected:
             if loop.work:
-                self._warn(EventReason.WORK_SKIPPED, f"{loop.work} {generation}", WORK_AFTER_STEP.format(place=loop.work))
+                self._warn(
+                    EventReason.WORK_SKIPPED,
+                    f"{loop.work} {generation}",
+                    WORK_AFTER_STEP.format(place=loop.work),
+                )
         if not (self.steps and loops):
             return
         outer = loops[-1]
         if outer.is_fixed:
-            self._warn(EventReason.LOOP_STARTS_OVER, outer.place, RESTARTED_LOOP.format(place=outer.place, step=self.steps))
+            self._warn(
+                EventReason.LOOP_STARTS_OVER,
+                outer.place,
+                RESTARTED_LOOP.format(place=outer.place, step=self.steps),
+            )
         elif len(loops) > 1 and outer.is_for and self.epoch_ends.began_with_empty_pass():
             self._warn(EventReason.STATE_CHANGED, outer.place, EMPTY_PASS.format(place=outer.place))
 
@@ -235,9 +293,14 @@ class TrainingStage:
         """Count a step, after which ``fresh`` replaces the parts of the same names."""
         self.job_steps += 1
         if fresh and self._parts is not None:
-            replaced = any(hasattr(part, "load_state_dict") and part is not self._parts[name] for name, part in fresh.items())
+            replaced = any(
+                hasattr(part, "load_state_dict") and part is not self._parts[name]
+                for name, part in fresh.items()
+            )
             self._parts |= fresh
-            for name in [name for name, part in fresh.items() if self._in_place.get(name, part) is not part]:
+            for name in [
+                name for name, part in fresh.items() if self._in_place.get(name, part) is not part
+            ]:
                 del self._in_place[name]
             if replaced:  # trees are new at each step, other parts are not
                 self._framework.begin(self._parts)
@@ -256,7 +319,10 @@ class TrainingStage:
         """Return the state that all ranks share, and this rank's own."""
         assert self._parts is not None
         shared, own = self._framework.capture(self._parts)
-        own.elastic, own.attached = self.elastic, {name: state() for name, state in self.attached.items()}
+        own.elastic, own.attached = (
+            self.elastic,
+            {name: state() for name, state in self.attached.items()},
+        )
         own.attached |= {OPEN_WINDOW: True} if self.window.steps else {}
         own.replaced = self._originals.replaced(self._parts)
         return shared, own
@@ -265,7 +331,9 @@ class TrainingStage:
         structure = self._framework.structure(self._parts or {})
         found = "; ".join(describe_differences(self._structure, structure))
         if found:
-            self._warn(EventReason.STATE_CHANGED, found, CHANGED.format(found=found, step=self.steps))
+            self._warn(
+                EventReason.STATE_CHANGED, found, CHANGED.format(found=found, step=self.steps)
+            )
         self._structure = structure
 
     # -- hooks for trainers
@@ -273,12 +341,17 @@ class TrainingStage:
     def attach(self, name: str, state: Callable[[], Any]) -> Any:
         """Save the result of ``state()`` with every snapshot.
 
-        Returns the state restored under ``name``. Returns None if there is none, or after the first step."""
+        Returns the state restored under ``name``. Returns None if there is none, or after the first
+        step.
+        """
         self.attached[name] = state
         return self._restored_attached.get(name)
 
     def saves_attributes_of(self, owners: list[Any]) -> None:
-        """Note that a callback saves all attributes of these objects. Call it after ``run.restore``."""
+        """Note that a callback saves all attributes of these objects.
+
+        Call it after ``run.restore``.
+        """
         if self.watch:
             self.watch.owners = owners
 
@@ -290,19 +363,29 @@ class TrainingStage:
                 self.settings.merge(self.parts)
 
     def accept_changes(self) -> None:
-        """Accept the parts as they are now, because a restart gets here and then calls ``reapply``."""
+        """Accept the parts as they are now, because a restart gets here and then calls
+        ``reapply``.
+        """
         self._framework.begin(self.parts)
         self.settings.follow(self.parts)
         self._structure = self._framework.structure(self.parts)
 
 
-def describe_differences(before: Mapping[str, Mapping[str, Any]], now: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def describe_differences(
+    before: Mapping[str, Mapping[str, Any]], now: Mapping[str, Mapping[str, Any]]
+) -> list[str]:
     """Describe each part that gained, lost or resized items. A size of None means not known yet."""
     found = []
     for part, new in now.items():
         old = before.get(part, {})
-        resized = [key for key in new if key in old and old[key] is not None and old[key] != new[key]]
-        for verb, keys in (("gained", [k for k in new if k not in old]), ("lost", [k for k in old if k not in new]), ("resized", resized)):
+        resized = [
+            key for key in new if key in old and old[key] is not None and old[key] != new[key]
+        ]
+        for verb, keys in (
+            ("gained", [k for k in new if k not in old]),
+            ("lost", [k for k in old if k not in new]),
+            ("resized", resized),
+        ):
             if keys:
                 found.append(f"{part} {verb} {_abbreviate_keys(keys)}")
     return found

@@ -1,4 +1,6 @@
-"""Notices if a script changes a torch model after its last step, for example by loading other weights or replacing its head."""
+"""Notices if a script changes a torch model after its last step, for example by loading other
+weights or replacing its head.
+"""
 
 from __future__ import annotations
 
@@ -30,15 +32,31 @@ class WeightsWatch:
         )
 
     def copy_values(self) -> list[Any]:
-        """Return the first values of at most one plain weight that trains. It does not wait for the device."""
+        """Return the first values of at most one plain weight that trains.
+
+        It does not wait for the device.
+        """
         for tensor in reversed(self._tensors):
-            if type(tensor) is sys.modules["torch"].nn.Parameter and tensor.requires_grad and tensor.is_contiguous():
+            if (
+                type(tensor) is sys.modules["torch"].nn.Parameter
+                and tensor.requires_grad
+                and tensor.is_contiguous()
+            ):
                 return [_copy_start(tensor)] if tensor.untyped_storage().nbytes() else []
         return []
 
     def _sample(self) -> list[Any]:
-        ends = [one for module in self._modules for found in [list(module.parameters())] for one in found[:SAMPLED] + found[-SAMPLED:]]
-        return [one for one in ends if not sys.modules["torch"].nn.parameter.is_lazy(one) and not one.is_inference()]
+        ends = [
+            one
+            for module in self._modules
+            for found in [list(module.parameters())]
+            for one in found[:SAMPLED] + found[-SAMPLED:]
+        ]
+        return [
+            one
+            for one in ends
+            if not sys.modules["torch"].nn.parameter.is_lazy(one) and not one.is_inference()
+        ]
 
 
 def _copy_start(tensor: Any) -> Any:

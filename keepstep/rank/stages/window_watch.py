@@ -20,7 +20,9 @@ class WindowWatch:
 
     ``parts`` is the stage's own dict, which changes in place. ``warn`` takes a key and a text."""
 
-    def __init__(self, framework: FrameworkAdapter, parts: dict[str, Any], warn: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, framework: FrameworkAdapter, parts: dict[str, Any], warn: Callable[[str, str], None]
+    ) -> None:
         self._framework = framework
         self._parts = parts
         self._warn = warn

@@ -1,10 +1,13 @@
 """One snapshot in flight: a thread copies its steady tensors while the next step runs.
 
-    training:  take a reading, clone the rest | forward, backward                  | ``wait``, update
-    thread:                                   | reserve, copy, read again, release | hash, compare, COMPLETE
+    training:  take a reading, | forward, backward   | ``wait``, update
+               clone the rest  |                     |
+    thread:                    | reserve, copy,      | hash, compare, COMPLETE
+                               | read again, release |
 
-The slot becomes COMPLETE only if the versions have not moved, and the copy and both readings agree. On the host, hashing is part of the
-copy. On a device, the thread releases the update once the copy is queued, and only the update's stream waits for it.
+The slot becomes COMPLETE only if the versions have not moved, and the copy and both readings agree.
+On the host, hashing is part of the copy. On a device, the thread releases the update once the copy
+is queued, and only the update's stream waits for it.
 """
 
 from __future__ import annotations
@@ -28,9 +31,11 @@ HEAD_START_S = 0.001
 
 
 class CopyThread(threading.Thread):
-    """Runs one flight after another. Starting a thread for each would stall training until that thread has had a core and the GIL.
+    """Runs one flight after another.
 
-    Raises RuntimeError if the process has no room for it."""
+    Starting a thread for each would stall training until that thread has had a core and the GIL.
+    Raises RuntimeError if the process has no room for it.
+    """
 
     def __init__(self) -> None:
         super().__init__(name="keepstep-snapshot", daemon=True)
@@ -38,7 +43,10 @@ class CopyThread(threading.Thread):
         self.start()
 
     def submit(self, work: Callable[[], None], ended: threading.Event) -> None:
-        """Run ``work``, which must not raise. Set ``ended`` once this thread holds none of its tensors."""
+        """Run ``work``, which must not raise.
+
+        Set ``ended`` once this thread holds none of its tensors.
+        """
         self._tasks.put((work, ended))
 
     def stop(self) -> None:
@@ -54,12 +62,21 @@ class CopyThread(threading.Thread):
 
 
 class AsyncCopy:
-    """Create it on the training thread, under ``no_grad``. Raises RuntimeError if the device has no room for it.
+    """Create it on the training thread, under ``no_grad``.
 
-    The thread calls ``commit`` for a good copy. Otherwise it sets ``changed`` to the path of a tensor, or ``error``. ``stall_s`` is the
-    time that training has lost on the host, and ``backlog_s`` the time that the host has waited for the device."""
+    Raises RuntimeError if the device has no room for it. The thread calls ``commit`` for a good
+    copy. Otherwise it sets ``changed`` to the path of a tensor, or ``error``. ``stall_s`` is the
+    time that training has lost on the host, and ``backlog_s`` the time that the host has waited for
+    the device.
+    """
 
-    def __init__(self, draft: SnapshotDraft, steady: MutationGuard, commit: Callable[[], None], thread: CopyThread) -> None:
+    def __init__(
+        self,
+        draft: SnapshotDraft,
+        steady: MutationGuard,
+        commit: Callable[[], None],
+        thread: CopyThread,
+    ) -> None:
         self.draft = draft
         self._commit = commit
         self._thread = thread
@@ -86,7 +103,11 @@ class AsyncCopy:
     def reads(self, start: int, end: int) -> bool:
         """Whether it may still read memory between these addresses."""
         steady = self._steady
-        return steady is not None and steady.split.overlaps(start, end) and threading.current_thread() is not self._thread
+        return (
+            steady is not None
+            and steady.split.overlaps(start, end)
+            and threading.current_thread() is not self._thread
+        )
 
     def wait(self) -> None:
         """Return once the caller may change the tensors, on its current stream."""
@@ -112,15 +133,19 @@ class AsyncCopy:
         self.stall_s += time.perf_counter() - begun
 
     def abandon(self, patience_s: float) -> None:
-        """Let the thread finish, but give up on a device after ``patience_s``: it may be stuck in a collective."""
+        """Let the thread finish, but give up on a device after ``patience_s``: it may be stuck in a
+        collective.
+        """
         self._ended.wait(patience_s if self.download else None)
         self._abandoned.set()
         self._ended.wait(None if self._arrived_at else patience_s)
 
     def _close(self) -> None:
-        """Compare the versions for the last time. Whatever changes from now on comes after the copy.
+        """Compare the versions for the last time.
 
-        It takes no lock, because a signal handler may interrupt it and wait for the thread."""
+        Whatever changes from now on comes after the copy. It takes no lock, because a signal
+        handler may interrupt it and wait for the thread.
+        """
         steady = self._steady
         found = steady and not self._closed.is_set() and steady.counted_change()
         # Otherwise the other thread has finished first, and the update may have begun.
@@ -136,7 +161,9 @@ class AsyncCopy:
             delayed_s, used_s = _run_queue_seconds(trainer), time.thread_time()
             with sys.modules["torch"].no_grad():
                 is_whole = self._copy(steady)
-            self.stall_s += min(_run_queue_seconds(trainer) - delayed_s, time.thread_time() - used_s)
+            self.stall_s += min(
+                _run_queue_seconds(trainer) - delayed_s, time.thread_time() - used_s
+            )
             if is_whole and self.changed is None:
                 self._commit()
         except BaseException as error:
@@ -186,7 +213,9 @@ class AsyncCopy:
 
 
 def _run_queue_seconds(thread: int) -> float:
-    """Return the seconds that a thread could have run but had no core, or 0 if the kernel does not say."""
+    """Return the seconds that a thread could have run but had no core, or 0 if the kernel does not
+    say.
+    """
     with contextlib.suppress(OSError, IndexError, ValueError):
         return int(Path(f"/proc/self/task/{thread}/schedstat").read_text().split()[1]) / 1e9
     return 0.0

@@ -1,4 +1,8 @@
-"""Takes a few numbers from torch tensors, to tell later whether they or their copies still have the same values. It never waits."""
+"""Takes a few numbers from torch tensors, to tell later whether they or their copies still have the
+same values.
+
+It never waits.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,11 @@ _INTEGERS = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}
 
 
 class TensorProbe:
-    """Reads samples along the diagonal of each tensor, and the sums of those at the indices ``summed``. A sum takes a pass over memory.
+    """Reads samples along the diagonal of each tensor, and the sums of those at the indices
+    ``summed``.
 
-    A reading does not depend on a tensor's device or strides."""
+    A sum takes a pass over memory. A reading does not depend on a tensor's device or strides.
+    """
 
     def __init__(self, tensors: Sequence[Any], summed: Sequence[int]) -> None:
         # Only an optimizer touches its counters.
@@ -41,13 +47,20 @@ class TensorProbe:
         return probe
 
     def read(self, tensors: Sequence[Any], unmoved: bool = False) -> list[Any]:
-        """Return a reading: matrices of integers with one row per tensor. Call it under ``no_grad``.
+        """Return a reading: matrices of integers with one row per tensor.
 
-        ``unmoved``: the tensors have the addresses and strides of the first ones. That is much faster."""
+        Call it under ``no_grad``.
+
+        ``unmoved``: the tensors have the addresses and strides of the first ones. That is much
+        faster.
+        """
         return self._read(tensors, self._gathers if unmoved else [None] * len(self._sampled))
 
     def read_copies(self, copies: Sequence[Any]) -> list[Any]:
-        """Like ``read``, for the contiguous copies in a slot. An operation for each would take the GIL from training as many times."""
+        """Like ``read``, for the contiguous copies in a slot.
+
+        An operation for each would take the GIL from training as many times.
+        """
         addresses = tuple(one.data_ptr() for one in copies)
         if addresses not in self._of_copies:
             if len(self._of_copies) == SLOTS:
@@ -57,7 +70,10 @@ class TensorProbe:
 
     def _read(self, tensors: Sequence[Any], gathers: _Gathers) -> list[Any]:
         sampled = zip(self._sampled, gathers, strict=True)
-        samples = [gather() if gather else _samples([tensors[i] for i in indices]) for indices, gather in sampled]
+        samples = [
+            gather() if gather else _samples([tensors[i] for i in indices])
+            for indices, gather in sampled
+        ]
         return samples + [_sums([tensors[i] for i in indices]) for indices in self._summed]
 
     def first_difference(self, before: Sequence[Any], after: Sequence[Any]) -> int | None:
@@ -81,23 +97,38 @@ def _integer(group: Sequence[Any]) -> Any:
 
 def _sums(group: Sequence[Any]) -> Any:
     integer = _integer(group)
-    return sys.modules["torch"].stack([one.detach().view(integer).sum(dtype=integer) for one in group]).view(-1, 1)
+    return (
+        sys.modules["torch"]
+        .stack([one.detach().view(integer).sum(dtype=integer) for one in group])
+        .view(-1, 1)
+    )
 
 
 def _samples(group: Sequence[Any]) -> Any:
-    rows = sys.modules["torch"].cat([one.as_strided((SAMPLES,), (_diagonal(one.shape, one.stride()),)) for one in group])
+    rows = sys.modules["torch"].cat(
+        [one.as_strided((SAMPLES,), (_diagonal(one.shape, one.stride()),)) for one in group]
+    )
     return rows.view(_integer(group)).view(-1, SAMPLES)
 
 
 def _gather(group: Sequence[Any]) -> Callable[[], Any] | None:
-    """Return a function that takes the ``_samples`` of tensors in host memory in one operation. It keeps none of them alive."""
+    """Return a function that takes the ``_samples`` of tensors in host memory in one operation.
+
+    It keeps none of them alive.
+    """
     import numpy as np
 
     torch = sys.modules["torch"]
     width = group[0].itemsize
-    if not all(one.is_cpu and one.data_ptr() % width == 0 and not one.is_neg() and not one.is_conj() for one in group):
+    if not all(
+        one.is_cpu and one.data_ptr() % width == 0 and not one.is_neg() and not one.is_conj()
+        for one in group
+    ):
         return None
-    starts, steps = np.hsplit(np.array([(one.data_ptr() // width, _diagonal(one.shape, one.stride())) for one in group]), 2)
+    starts, steps = np.hsplit(
+        np.array([(one.data_ptr() // width, _diagonal(one.shape, one.stride())) for one in group]),
+        2,
+    )
     first = int(starts.min())
     places = starts - first + steps * np.arange(SAMPLES)
     # Only ``places`` in it are ours.

@@ -1,7 +1,8 @@
 """What a checkpoint holds and where, for every format and every place: the one way to read it.
 
-It reads only what is asked for, and returns only verified bytes. Format 1 has no block checksums, so the first use of such a file reads all
-of it. This module loads no NumPy, because servers and coordinators use it too.
+It reads only what is asked for, and returns only verified bytes. Format 1 has no block checksums,
+so the first use of such a file reads all of it. This module loads no NumPy, because servers and
+coordinators use it too.
 """
 
 from __future__ import annotations
@@ -14,7 +15,13 @@ from typing import BinaryIO
 import xxhash
 
 from keepstep.snapshot.formats.blocks import BLOCK, block_checksums, matches_checksums
-from keepstep.snapshot.formats.checkpoint_format import CheckpointManifest, FileEntry, SavedTree, rank_file, shared_file
+from keepstep.snapshot.formats.checkpoint_format import (
+    CheckpointManifest,
+    FileEntry,
+    SavedTree,
+    rank_file,
+    shared_file,
+)
 from keepstep.snapshot.formats.file_index import CheckpointFileIndex, checksum_error, parse_index
 from keepstep.snapshot.formats.layout import read_extents, specs_from_json
 from keepstep.snapshot.formats.slots import SectionKind
@@ -33,7 +40,10 @@ class FileExtent:
 
 
 class CheckpointContents:
-    """The shared part is the same for every ``rank``. Threads may share this object. All methods raise StateError and OSError."""
+    """The shared part is the same for every ``rank``.
+
+    Threads may share this object. All methods raise StateError and OSError.
+    """
 
     def __init__(self, manifest: CheckpointManifest, open_at: FileOpener) -> None:
         self.manifest = manifest
@@ -49,9 +59,13 @@ class CheckpointContents:
         if inline is not None:
             tree = inline.shared if part is SectionKind.SHARED else inline.own.get(str(rank))
         else:
-            tree = self._index(shared_file(0) if part is SectionKind.SHARED else rank_file(rank)).tree
+            tree = self._index(
+                shared_file(0) if part is SectionKind.SHARED else rank_file(rank)
+            ).tree
         if tree is None:
-            raise StateError(f"the checkpoint of step {self.manifest.step} has no {part} state of rank {rank}")
+            raise StateError(
+                f"the checkpoint of step {self.manifest.step} has no {part} state of rank {rank}"
+            )
         return tree
 
     def specs(self, rank: int, part: SectionKind) -> list[LeafSpec]:
@@ -62,26 +76,41 @@ class CheckpointContents:
                 check_spec(spec)
             return specs
         except (TypeError, ValueError) as error:
-            raise StateError(f"the description of the saved state is invalid: {type(error).__name__}: {error}") from error
+            raise StateError(
+                f"the description of the saved state is invalid: {type(error).__name__}: {error}"
+            ) from error
 
     def files(self, rank: int, part: SectionKind) -> list[FileEntry]:
         """Return the files that a part needs."""
         if part is SectionKind.SHARED:
             names = [name for name in self._files if name.startswith("shared-")]
         else:
-            names = [rank_file(rank)] if self.manifest.inline is None or self.tree(rank, part).leaves else []
+            names = (
+                [rank_file(rank)]
+                if self.manifest.inline is None or self.tree(rank, part).leaves
+                else []
+            )
         if self.manifest.inline is None:
             names += [other for name in names for other in self._index(name).files]
         return [self._file(name) for name in dict.fromkeys(names)]
 
     def extents(self, rank: int, part: SectionKind) -> dict[str, FileExtent]:
-        """Return where each array of a part is, by path, in the order of its tree. Tied arrays have equal extents."""
+        """Return where each array of a part is, by path, in the order of its tree.
+
+        Tied arrays have equal extents.
+        """
         files = [file.name for file in self.files(rank, part)]
-        stored = {path: FileExtent(name, *place) for name in files for path, place in self._index(name).arrays.items()}
+        stored = {
+            path: FileExtent(name, *place)
+            for name in files
+            for path, place in self._index(name).arrays.items()
+        }
         specs = self.specs(rank, part)
         for spec in specs:
             if spec.path not in stored or stored[spec.path].size != spec.size:
-                raise StateError(f"the saved array {spec.path} is missing, or does not have {spec.size} bytes")
+                raise StateError(
+                    f"the saved array {spec.path} is missing, or does not have {spec.size} bytes"
+                )
         return {spec.path: stored[spec.path] for spec in specs}
 
     def sums(self, name: str) -> bytes:
@@ -93,7 +122,10 @@ class CheckpointContents:
         return _join_chunks(self.chunks(extent))
 
     def chunks(self, extent: FileExtent) -> Iterator[memoryview]:
-        """Yield the bytes of any range before a file's index. It reads only the blocks that the range touches."""
+        """Yield the bytes of any range before a file's index.
+
+        It reads only the blocks that the range touches.
+        """
         return self._verified(extent, self.sums(extent.file))
 
     def _verified(self, extent: FileExtent, sums: bytes) -> Iterator[memoryview]:
@@ -103,7 +135,11 @@ class CheckpointContents:
         if not 0 <= at <= end <= file.bytes - file.index_bytes:
             raise StateError(f"{file.name} has no bytes {at} to {end}")
         last = self._last
-        if last is not None and last[0].file == file.name and last[0].start <= at < last[0].start + last[0].size:
+        if (
+            last is not None
+            and last[0].file == file.name
+            and last[0].start <= at < last[0].start + last[0].size
+        ):
             yield (known := last[1][at - last[0].start : end - last[0].start])
             at += len(known)
         if at == end:
@@ -130,7 +166,9 @@ class CheckpointContents:
                 self._indexes[name] = self._index_by_reading(file)
             else:
                 with self._open_at(file, file.bytes - file.index_bytes) as opened:
-                    self._indexes[name] = parse_index(file, _read_exactly(opened, file.index_bytes, name))
+                    self._indexes[name] = parse_index(
+                        file, _read_exactly(opened, file.index_bytes, name)
+                    )
         return self._indexes[name]
 
     def _index_by_reading(self, file: FileEntry) -> CheckpointFileIndex:
@@ -145,8 +183,15 @@ class CheckpointContents:
         if digest.hexdigest() != file.xxh3:
             raise checksum_error(file.name)
         index = CheckpointFileIndex(bytes(sums), {})
-        found = read_extents(lambda start, size: _join_chunks(self._verified(FileExtent(file.name, start, size), index.sums)), file.bytes)
-        return replace(index, arrays={path: (start, end - start) for path, (start, end) in found.items()})
+        found = read_extents(
+            lambda start, size: _join_chunks(
+                self._verified(FileExtent(file.name, start, size), index.sums)
+            ),
+            file.bytes,
+        )
+        return replace(
+            index, arrays={path: (start, end - start) for path, (start, end) in found.items()}
+        )
 
 
 def _read_exactly(file: RawIOBase | BinaryIO, size: int, name: str) -> bytes:

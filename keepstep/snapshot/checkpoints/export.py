@@ -33,15 +33,23 @@ _TORCH_TYPES = {code: name for name, code in SAFETENSORS_TYPES.items()}
 
 
 def resolve_export_path(path: Path, part: str, format: str) -> Path:
-    """Return the file or folder that an export to ``path`` creates. Raises StateError if it cannot work."""
+    """Return the file or folder that an export to ``path`` creates.
+
+    Raises StateError if it cannot work.
+    """
     if format not in WRITERS:
         raise StateError(f"format: must be {' or '.join(WRITERS)}, not {format!r}")
     if format == "safetensors":
         return path / f"{part}.safetensors" if path.is_dir() else path
     if format == "dcp" and find_spec("torch") is None:
-        raise StateError("format: dcp needs PyTorch on this machine. Install keepstep[torch], or use the format safetensors")
+        raise StateError(
+            "format: dcp needs PyTorch on this machine. "
+            "Install keepstep[torch], or use the format safetensors"
+        )
     if path.exists() and (not path.is_dir() or any(path.iterdir())):
-        raise StateError(f"{path} exists already, and {format} needs a new or empty folder. Choose another path")
+        raise StateError(
+            f"{path} exists already, and {format} needs a new or empty folder. Choose another path"
+        )
     return path.resolve()
 
 
@@ -61,20 +69,28 @@ def make_scratch_folder(target: Path) -> Iterator[Path]:
 
 @contextmanager
 def _hold_new_folder(folder: Path) -> Iterator[Path]:
-    """Yield a path that stays in ``folder``, even if a job that can write above it swaps it. That needs Linux. Raises OSError."""
+    """Yield a path that stays in ``folder``, even if a job that can write above it swaps it.
+
+    That needs Linux. Raises OSError.
+    """
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         by_handle = Path(f"/proc/self/fd/{handle}")
         held = by_handle if by_handle.exists() else folder
         if os.listdir(handle) or os.fstat(handle).st_uid != _find_own_uid(held):
-            raise PermissionError(f"another user has replaced {folder}. Export into a folder of your own")
+            raise PermissionError(
+                f"another user has replaced {folder}. Export into a folder of your own"
+            )
         yield held
     finally:
         os.close(handle)
 
 
 def _find_own_uid(folder: Path) -> int:
-    """Return the owner of our new files in ``folder``. A network file system may map us to another user."""
+    """Return the owner of our new files in ``folder``.
+
+    A network file system may map us to another user.
+    """
     with tempfile.TemporaryFile(dir=folder) as file:
         return os.fstat(file.fileno()).st_uid
 
@@ -86,7 +102,10 @@ def export_tree(tree: Any, read: ArrayReader, target: Path, format: str) -> None
         os.replace(scratch / "result", target)
     adapter = next((name for name, _ in iter_named_values(tree) if name.startswith(BASE)), None)
     if adapter:
-        text = f"this is a PEFT model, with names such as {adapter}. from_pretrained cannot read it. For LoRA, use the format peft"
+        text = (
+            f"this is a PEFT model, with names such as {adapter}. from_pretrained cannot read it. "
+            "For LoRA, use the format peft"
+        )
         warnings.warn(text, CheckpointWarning, stacklevel=1)
 
 
@@ -113,7 +132,11 @@ def as_tensor(data: memoryview, dtype: str, shape: tuple[int, ...]) -> Any:
     import torch
 
     kind = getattr(torch, dtype)
-    return torch.frombuffer(data, dtype=kind).view(shape) if len(data) else torch.empty(shape, dtype=kind)
+    return (
+        torch.frombuffer(data, dtype=kind).view(shape)
+        if len(data)
+        else torch.empty(shape, dtype=kind)
+    )
 
 
 def _has_arrays(tree: Any) -> bool:
@@ -125,24 +148,39 @@ def _has_arrays(tree: Any) -> bool:
 def _type_code(array: StoredArray) -> str:
     code = safetensors_type(array.spec)
     if code is None:
-        raise StateError(f"cannot export {array.spec.path}, because it has the type {array.spec.dtype}. Read it with keepstep.load")
+        raise StateError(
+            f"cannot export {array.spec.path}, because it has the type {array.spec.dtype}. "
+            "Read it with keepstep.load"
+        )
     return code
 
 
 def _write_safetensors(tree: Any, read: ArrayReader, path: Path) -> None:
     entries = list(iter_named_values(tree))
     if len(dict(entries)) < len(entries):
-        raise StateError("two values of this part would get the same dotted name. Read it with keepstep.load")
-    arrays = [(name, value) for name, value in entries if isinstance(value, StoredArray) and _type_code(value)]
+        raise StateError(
+            "two values of this part would get the same dotted name. Read it with keepstep.load"
+        )
+    arrays = [
+        (name, value)
+        for name, value in entries
+        if isinstance(value, StoredArray) and _type_code(value)
+    ]
     values = {name: value for name, value in entries if not isinstance(value, StoredArray)}
     if not arrays:
-        raise StateError("this part has no arrays, and safetensors holds nothing else. Read it with keepstep.load")
+        raise StateError(
+            "this part has no arrays, and safetensors holds nothing else. "
+            "Read it with keepstep.load"
+        )
     # transformers looks for it.
     metadata = {"format": "pt" if arrays[0][1].spec.kind == "torch" else "np"}
     if values:
         metadata[VALUES] = json.dumps(values, default=bytes_node)
         warnings.warn(
-            f"{len(values)} values are not arrays, such as {min(values)}. They are in the file's metadata", CheckpointWarning, stacklevel=1
+            f"{len(values)} values are not arrays, such as {min(values)}. "
+            "They are in the file's metadata",
+            CheckpointWarning,
+            stacklevel=1,
         )
     layout = plan_layout([replace(array.spec, path=name) for name, array in arrays], metadata)
     with path.open("wb") as file:
@@ -160,7 +198,9 @@ def _write_dcp(tree: Any, read: ArrayReader, path: Path) -> None:
     arrays: dict[int, StoredArray] = {}
 
     def placeholder(array: StoredArray) -> Any:
-        tensor = torch.empty(array.spec.shape, dtype=getattr(torch, _TORCH_TYPES[_type_code(array)]), device="meta")
+        tensor = torch.empty(
+            array.spec.shape, dtype=getattr(torch, _TORCH_TYPES[_type_code(array)]), device="meta"
+        )
         arrays[id(tensor)] = array
         return tensor
 
@@ -180,7 +220,12 @@ def _write_dcp(tree: Any, read: ArrayReader, path: Path) -> None:
             # "disabled": we want a single process.
             warnings.filterwarnings("ignore", "torch.distributed is ")
             warnings.filterwarnings("ignore", "`save_state_dict` is deprecated")
-            save(map_arrays(tree, placeholder), storage_writer=writer, planner=Planner(), no_dist=True)
+            save(
+                map_arrays(tree, placeholder),
+                storage_writer=writer,
+                planner=Planner(),
+                no_dist=True,
+            )
     except dcp.CheckpointException as error:
         raise error.failures[0][0] from None
 
@@ -191,8 +236,15 @@ def _write_peft(adapter: LoraAdapter, read: ArrayReader, path: Path) -> None:
     (path / "adapter_config.json").write_text(json.dumps(adapter.config, indent=2))
     names = adapter.left_out
     if names:
-        text = f"{len(names)} values are outside the PEFT model, such as {names[0]}. To get them, use the format safetensors"
+        text = (
+            f"{len(names)} values are outside the PEFT model, such as {names[0]}. "
+            "To get them, use the format safetensors"
+        )
         warnings.warn(text, CheckpointWarning, stacklevel=1)
 
 
-WRITERS: dict[str, Callable[[Any, ArrayReader, Path], None]] = {"safetensors": _write_safetensors, "dcp": _write_dcp, "peft": _write_peft}
+WRITERS: dict[str, Callable[[Any, ArrayReader, Path], None]] = {
+    "safetensors": _write_safetensors,
+    "dcp": _write_dcp,
+    "peft": _write_peft,
+}

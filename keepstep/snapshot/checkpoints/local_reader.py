@@ -47,7 +47,10 @@ class StoredPiece:
 
 @dataclass(frozen=True)
 class StoredArray:
-    """An array that has not been read yet. ``spec`` describes all of it, and ``pieces`` fill it, or fill its flattened form."""
+    """An array that has not been read yet.
+
+    ``spec`` describes all of it, and ``pieces`` fill it, or fill its flattened form.
+    """
 
     spec: LeafSpec
     pieces: Sequence[tuple[ShardBox, StoredPiece]]
@@ -62,20 +65,32 @@ def _with_remedy() -> Iterator[None]:
 
 
 class StoredFiles:
-    """The files of the checkpoint at ``path``. Every method raises StateError if they are damaged, and OSError."""
+    """The files of the checkpoint at ``path``.
+
+    Every method raises StateError if they are damaged, and OSError.
+    """
 
     def __init__(self, path: Path) -> None:
         if path.is_dir():
-            self._places = {file.name: (file, 0, file.stat().st_size) for file in path.iterdir() if file.is_file()}
+            self._places = {
+                file.name: (file, 0, file.stat().st_size)
+                for file in path.iterdir()
+                if file.is_file()
+            }
         else:
             with path.open("rb") as file:
-                self._places = {name: (path, *place) for name, place in read_tar_members(file).items()}
+                self._places = {
+                    name: (path, *place) for name, place in read_tar_members(file).items()
+                }
         if MANIFEST not in self._places:
             raise StateError(
-                f"it has no {MANIFEST}. Use a tar from `keepstep checkpoints download`, or a folder whose name begins with step-"
+                f"it has no {MANIFEST}. Use a tar from `keepstep checkpoints download`, "
+                "or a folder whose name begins with step-"
             )
         with self._open(MANIFEST, 0) as opened:
-            self.manifest = parse_manifest(opened.read(min(self._places[MANIFEST][2], LARGEST_MANIFEST)))
+            self.manifest = parse_manifest(
+                opened.read(min(self._places[MANIFEST][2], LARGEST_MANIFEST))
+            )
         self._contents = CheckpointContents(self.manifest, self._open_at)
         self._extents = cache(self._contents.extents)
         for entry in self.manifest.files:
@@ -85,12 +100,19 @@ class StoredFiles:
                     raise missing_frozen_error(entry.name)
                 self._places[entry.name] = beside, 0, beside.stat().st_size
             if entry.name not in self._places or self._places[entry.name][2] != entry.bytes:
-                raise StateError(f"{entry.name} is missing, or does not have {entry.bytes} bytes. Download the checkpoint again")
+                raise StateError(
+                    f"{entry.name} is missing, or does not have {entry.bytes} bytes. "
+                    "Download the checkpoint again"
+                )
 
     @_with_remedy()
     def trees(self) -> tuple[Any, list[Any]]:
-        """Return (the tree that all ranks share, the own tree of each rank), with a StoredArray for each array."""
-        return self._tree(0, SectionKind.SHARED), [self._tree(rank, SectionKind.OWN) for rank in range(self.manifest.world_size)]
+        """Return (the tree that all ranks share, the own tree of each rank), with a StoredArray for
+        each array.
+        """
+        return self._tree(0, SectionKind.SHARED), [
+            self._tree(rank, SectionKind.OWN) for rank in range(self.manifest.world_size)
+        ]
 
     def read(self, array: StoredArray) -> memoryview:
         """Return the bytes of the whole array, in C order. They belong to the caller."""
@@ -105,7 +127,10 @@ class StoredFiles:
         width = spec.size // math.prod(spec.shape)
         copies = plan_copies(whole_box(spec.shape), [box for box, _ in pieces])
         if sum(self._extent(piece).size for piece in {piece for _, piece in pieces}) < spec.size:
-            raise StateError(f"the saved shards of {spec.path} have fewer bytes than its shape needs. Use another checkpoint")
+            raise StateError(
+                f"the saved shards of {spec.path} have fewer bytes than its shape needs. "
+                "Use another checkpoint"
+            )
         # As bytes, because NumPy lacks types such as bfloat16.
         out = np.empty((*spec.shape, width), np.uint8)
         for copy in copies:
@@ -115,7 +140,9 @@ class StoredFiles:
             if target.flags.c_contiguous and target.size == piece.spec.size:
                 self._bytes(piece, target.reshape(-1).data)
             else:
-                target[...] = np.frombuffer(self._bytes(piece), np.uint8).reshape(*box.shape, width)[copy.source]
+                target[...] = np.frombuffer(self._bytes(piece), np.uint8).reshape(
+                    *box.shape, width
+                )[copy.source]
         return out.reshape(-1).data
 
     @_with_remedy()
@@ -127,7 +154,10 @@ class StoredFiles:
         return digest.hexdigest()
 
     def _tree(self, rank: int, part: SectionKind) -> Any:
-        arrays = [StoredArray(spec, [(whole_box(spec.shape), StoredPiece(rank, part, spec))]) for spec in self._contents.specs(rank, part)]
+        arrays = [
+            StoredArray(spec, [(whole_box(spec.shape), StoredPiece(rank, part, spec))])
+            for spec in self._contents.specs(rank, part)
+        ]
         return unflatten_tree(self._contents.tree(rank, part).skeleton, arrays)
 
     def _extent(self, piece: StoredPiece) -> FileExtent:

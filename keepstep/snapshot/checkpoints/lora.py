@@ -23,7 +23,9 @@ class LoraAdapter:
 
 
 def adapter_weight_name(name: str, adapter: str) -> str | None:
-    """Return the name that a weight has in the adapter's file, or None if it does not belong to the adapter."""
+    """Return the name that a weight has in the adapter's file, or None if it does not belong to the
+    adapter.
+    """
     own = re.escape(adapter)
     for pattern, replacement in (
         (rf"(\.lora_magnitude_vector)\.{own}\.weight$", r"\1"),
@@ -37,16 +39,34 @@ def adapter_weight_name(name: str, adapter: str) -> str | None:
 
 
 def extract_lora_adapter(state: dict[str, Any], note: str | None) -> LoraAdapter:
-    """Return the adapter, with the base model's weights that training changes. ``note``: from ``lora_notes``. Raises StateError."""
+    """Return the adapter, with the base model's weights that training changes.
+
+    ``note``: from ``lora_notes``. Raises StateError.
+    """
     if note is None:
-        raise StateError("format: peft needs a part that was saved with one active LoRA adapter. Use another part or format")
+        raise StateError(
+            "format: peft needs a part that was saved with one active LoRA adapter. "
+            "Use another part or format"
+        )
     found = json.loads(note)
     weights = {}
-    endings = (".running_mean", ".running_var", *(() if found["config"]["bias"] == "none" else (".bias",)))
-    for name, value in ((key[key.index(BASE) :], value) for key, value in state.items() if BASE in key):
+    endings = (
+        ".running_mean",
+        ".running_var",
+        *(() if found["config"]["bias"] == "none" else (".bias",)),
+    )
+    for name, value in (
+        (key[key.index(BASE) :], value) for key, value in state.items() if BASE in key
+    ):
         renamed = adapter_weight_name(name, found["adapter"])
         if renamed:
             weights[renamed] = value
-        elif (name in found["others"] or name.endswith(endings)) and ".original_module." not in name:
+        elif (
+            name in found["others"] or name.endswith(endings)
+        ) and ".original_module." not in name:
             weights[name] = value
-    return LoraAdapter(found["config"] | {"inference_mode": True}, weights, [key for key in state if BASE not in key])
+    return LoraAdapter(
+        found["config"] | {"inference_mode": True},
+        weights,
+        [key for key in state if BASE not in key],
+    )

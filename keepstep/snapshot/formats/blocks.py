@@ -1,4 +1,7 @@
-"""Checksums of an image, one for each block, so that any range of it can be verified alone. PURE."""
+"""Checksums of an image, one for each block, so that any range of it can be verified alone.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,18 @@ def checksums_size(image_size: int) -> int:
 
 
 def block_checksums(data: memoryview) -> bytes:
-    """Return the checksums of ``data``, which begins at a block. Only the last block of an image may be shorter."""
-    return b"".join(xxhash.xxh3_64_digest(data[at : at + BLOCK]) for at in range(0, len(data), BLOCK))
+    """Return the checksums of ``data``, which begins at a block.
+
+    Only the last block of an image may be shorter.
+    """
+    return b"".join(
+        xxhash.xxh3_64_digest(data[at : at + BLOCK]) for at in range(0, len(data), BLOCK)
+    )
 
 
 def matches_checksums(data: memoryview, sums: bytes | memoryview, start: int = 0) -> bool:
-    """Return whether ``data``, the blocks of an image from byte ``start`` on, has the checksums in the image's ``sums``."""
+    """Return whether ``data``, the blocks of an image from byte ``start`` on, has the checksums in
+    the image's ``sums``.
+    """
     first = start // BLOCK * SUM
     return block_checksums(data) == sums[first : first + checksums_size(len(data))]

@@ -1,16 +1,21 @@
 """The format of a checkpoint in storage. PURE.
 
-``<storage>/checkpoints/step-<12 digits>.a<attempt>.g<generation>/`` has ``shared-<node>.safetensors`` (this node's part of the arrays that
-all ranks share), ``rank-<r>.safetensors`` (the state of one rank) and ``manifest.json``, written last and with its own checksum. A folder
-without it is not a checkpoint. The manifest only lists the files. Each file describes itself in its index: see ``file_index``.
+``<storage>/checkpoints/step-<12
+digits>.a<attempt>.g<generation>/`` has ``shared-<node>.safetensors`` (this node's part of the
+arrays that all ranks share), ``rank-<r>.safetensors`` (the state of one rank) and
+``manifest.json``, written last and with its own checksum. A folder without it is not a checkpoint.
+The manifest only lists the files. Each file describes itself in its index: see ``file_index``.
 
-A file's frozen arrays may be in ``<storage>/checkpoints/frozen/frozen-<checksums>.safetensors`` instead, which checkpoints share. Readers
-look in the checkpoint's folder first, because a download has it there.
+A file's frozen arrays may be in ``<storage>/checkpoints/frozen/frozen-<checksums>.safetensors``
+instead, which checkpoints share. Readers look in the checkpoint's folder first, because a download
+has it there.
 
-Checkpoints sort by attempt, then generation, then step. So a replaced attempt that still writes never supersedes a later one.
+Checkpoints sort by attempt, then generation, then step. So a replaced attempt that still writes
+never supersedes a later one.
 
-A base checkpoint, ``base-step-...``, has a state from just before the newest one. The next attempt repeats a step from it to verify its
-resume, and then removes it. Its name keeps it out of all lists of checkpoints.
+A base checkpoint, ``base-step-...``, has a state from just before the newest one. The next attempt
+repeats a step from it to verify its resume, and then removes it. Its name keeps it out of all lists
+of checkpoints.
 """
 
 from __future__ import annotations
@@ -52,7 +57,10 @@ class IncompatibleCheckpoint(StateError):
 
 @dataclass(frozen=True)
 class FileEntry:
-    """Checksums have 16 hex digits. The index is the end of the file. Format 1 has only the first three fields."""
+    """Checksums have 16 hex digits.
+
+    The index is the end of the file. Format 1 has only the first three fields.
+    """
 
     name: str
     bytes: int
@@ -64,7 +72,9 @@ class FileEntry:
 
 @dataclass(frozen=True)
 class SavedTree:
-    """A skeleton (see snapshot.tree) and its arrays, as rows of [path, kind, dtype, shape, bytes]."""
+    """A skeleton (see snapshot.tree) and its arrays, as rows of [path, kind, dtype,
+    shape, bytes].
+    """
 
     skeleton: Any
     leaves: list[list[Any]]
@@ -72,7 +82,10 @@ class SavedTree:
 
 @dataclass(frozen=True)
 class NodeShare:
-    """What one node wrote. Its size depends neither on the number of nodes nor on the number of arrays."""
+    """What one node wrote.
+
+    Its size depends neither on the number of nodes nor on the number of arrays.
+    """
 
     node_index: int
     node_count: int
@@ -90,7 +103,10 @@ class NodeShare:
 
 @dataclass(frozen=True)
 class InlineTrees:
-    """The descriptions in a manifest of format 1. Keys of ``own`` are ranks as strings. ``where`` maps shared arrays to file names."""
+    """The descriptions in a manifest of format 1.
+
+    Keys of ``own`` are ranks as strings. ``where`` maps shared arrays to file names.
+    """
 
     shared: SavedTree
     own: dict[str, SavedTree]
@@ -135,7 +151,9 @@ def parse_folder_name(name: str) -> tuple[int, int, int] | None:
 def parse_base_name(url: str) -> tuple[int, int, int] | None:
     """Return (step, attempt, generation) for the name or URL of a base checkpoint, else None."""
     name = url.rpartition("/")[2]
-    return parse_folder_name(name.removeprefix(BASE_PREFIX)) if name.startswith(BASE_PREFIX) else None
+    return (
+        parse_folder_name(name.removeprefix(BASE_PREFIX)) if name.startswith(BASE_PREFIX) else None
+    )
 
 
 def age_key(step: int, attempt: int, generation: int) -> tuple[int, int, int]:
@@ -161,25 +179,37 @@ def is_frozen(name: str) -> bool:
 
 def missing_frozen_error(name: str) -> StateError:
     return StateError(
-        f"{name} is missing. It has the frozen arrays, which a job stores once, in the folder {FROZEN}/ beside its checkpoints. "
-        "Copy that folder along with the checkpoint's, or use a tar from `keepstep checkpoints download`, which is complete"
+        f"{name} is missing. It has the frozen arrays, which a job stores once, "
+        f"in the folder {FROZEN}/ beside its checkpoints. "
+        "Copy that folder along with the checkpoint's, or use a tar from `keepstep checkpoints "
+        "download`, which is complete"
     )
 
 
-def merge_shares(shares: Sequence[NodeShare], world_size: int) -> tuple[list[list[int]], list[FileEntry]]:
+def merge_shares(
+    shares: Sequence[NodeShare], world_size: int
+) -> tuple[list[list[int]], list[FileEntry]]:
     """Combine the shares of all nodes into (the ranks of each node, all files).
 
     Raises StateError if a rank or a node is missing, or if nodes disagree."""
     ordered = sorted(shares, key=lambda s: s.node_index)
     ranks = sorted(rank for share in ordered for rank in share.ranks)
     if ranks != list(range(world_size)):
-        raise StateError(f"the nodes saved ranks {ranks if len(ranks) < 20 else _gaps(ranks)}, but the group has {world_size} ranks")
+        raise StateError(
+            f"the nodes saved ranks {ranks if len(ranks) < 20 else _gaps(ranks)}, "
+            f"but the group has {world_size} ranks"
+        )
     for index, share in enumerate(ordered):
         # Then some shared arrays may have had no writer.
         if (share.node_index, share.node_count) != (index, len(ordered)):
-            raise StateError(f"{len(ordered)} nodes saved a share, but one did so as node {share.node_index} of {share.node_count}")
+            raise StateError(
+                f"{len(ordered)} nodes saved a share, but one did so as node {share.node_index} "
+                f"of {share.node_count}"
+            )
         if share.shared_xxh3 != ordered[0].shared_xxh3:
-            raise StateError(f"nodes 0 and {index} differ in a part that must be equal on all ranks")
+            raise StateError(
+                f"nodes 0 and {index} differ in a part that must be equal on all ranks"
+            )
     # Ranks with equal frozen arrays name the same file.
     files = {file.name: file for share in ordered for file in share.files}
     return [share.ranks for share in ordered], list(files.values())
@@ -212,7 +242,11 @@ def encode_manifest(manifest: CheckpointManifest) -> bytes:
 
 
 def parse_manifest(data: bytes) -> CheckpointManifest:
-    """Parse a manifest. Do not trust it, because a job can write there. Raises StateError if it is damaged, forged or too new."""
+    """Parse a manifest.
+
+    Do not trust it, because a job can write there. Raises StateError if it is damaged, forged or
+    too new.
+    """
     try:
         outer = json.loads(data.decode())
         body = outer["manifest"]
@@ -229,29 +263,50 @@ def parse_manifest(data: bytes) -> CheckpointManifest:
         manifest = CheckpointManifest(**fields, inline=inline)
         check_plausible(manifest)
         return manifest
-    except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
+    except (
+        ValueError,
+        KeyError,
+        TypeError,
+        AttributeError,
+        OverflowError,
+        RecursionError,
+    ) as error:
         raise StateError(f"cannot read the manifest: {error!a:.200}") from error
 
 
 def check_format(number: int) -> None:
     if number > FORMAT:
-        raise IncompatibleCheckpoint(f"the manifest has format {number}, but this version reads only up to {FORMAT}. Use a newer KeepStep")
+        raise IncompatibleCheckpoint(
+            f"the manifest has format {number}, but this version reads only up to {FORMAT}. "
+            "Use a newer KeepStep"
+        )
 
 
 def check_file_count(count: int) -> None:
     if count > 2 * MOST_RANKS:
-        raise StateError(f"the manifest names {count} files, but KeepStep never writes more than {2 * MOST_RANKS}")
+        raise StateError(
+            f"the manifest names {count} files, but KeepStep never writes more than "
+            f"{2 * MOST_RANKS}"
+        )
 
 
 def check_plausible(manifest: CheckpointManifest) -> None:
     if not _is_plausible(manifest):
-        raise StateError("the manifest has file names or numbers that KeepStep never writes, so another program created it")
+        raise StateError(
+            "the manifest has file names or numbers that KeepStep never writes, "
+            "so another program created it"
+        )
 
 
 def _is_plausible(manifest: CheckpointManifest) -> bool:
-    """Whether KeepStep can have written it: our own file names, and numbers that fit the database. May raise TypeError."""
+    """Whether KeepStep can have written it: our own file names, and numbers that fit the database.
+
+    May raise TypeError.
+    """
     names = {file.name for file in manifest.files}
-    of_files = (number for file in manifest.files for number in (file.bytes, file.node, file.index_bytes))
+    of_files = (
+        number for file in manifest.files for number in (file.bytes, file.node, file.index_bytes)
+    )
     numbers = (manifest.attempt, manifest.generation, manifest.step, *of_files)
     return (
         manifest.format in (1, USUAL_FORMAT, FORMAT)
@@ -262,14 +317,19 @@ def _is_plausible(manifest: CheckpointManifest) -> bool:
         and all(type(file.xxh3) is type(file.index_xxh3) is str for file in manifest.files)
         and all(_FILE.fullmatch(name) for name in names)
         and (manifest.inline is None or names.issuperset(manifest.inline.where.values()))
-        and (manifest.inline is None or all(type(tree.leaves) is list for tree in manifest.inline.own.values()))
+        and (
+            manifest.inline is None
+            or all(type(tree.leaves) is list for tree in manifest.inline.own.values())
+        )
         and all(type(number) is int and 0 <= number < _LARGEST_FILE for number in numbers)
         and all(file.index_bytes <= min(file.bytes, LARGEST_MANIFEST) for file in manifest.files)
         and type(manifest.world_size) is int
         and 0 < manifest.world_size <= MOST_RANKS
         and 0 <= manifest.started_at <= _LATEST
         and 0 <= manifest.committed_at <= _LATEST
-        and all(isinstance(flag, bool) for flag in (manifest.finite, manifest.ruined, manifest.elastic))
+        and all(
+            isinstance(flag, bool) for flag in (manifest.finite, manifest.ruined, manifest.elastic)
+        )
     )
 
 

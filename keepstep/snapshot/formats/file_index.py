@@ -1,6 +1,8 @@
-"""The index with which each file of a checkpoint ends: the checksums of all blocks before it, then what the file holds. PURE.
+"""The index with which each file of a checkpoint ends: the checksums of all blocks before it, then
+what the file holds.
 
-It comes last, so that the writer needs one pass. It is stored as an array of bytes, so that the file stays valid safetensors.
+PURE. It comes last, so that the writer needs one pass. It is stored as an array of bytes, so that
+the file stays valid safetensors.
 """
 
 from __future__ import annotations
@@ -24,9 +26,12 @@ _ENTRY_BYTES = 2 * ALIGN
 
 @dataclass(frozen=True)
 class CheckpointFileIndex:
-    """``arrays``: (start, size) in bytes by path; tied arrays have the same. ``tree``: of the whole part, in its first file.
+    """``arrays``: (start, size) in bytes by path; tied arrays have the same.
 
-    ``files`` names other files with arrays of the same part."""
+    ``tree``: of the whole part, in its first file.
+
+    ``files`` names other files with arrays of the same part.
+    """
 
     sums: bytes
     arrays: Mapping[str, tuple[int, int]]
@@ -36,43 +41,87 @@ class CheckpointFileIndex:
 
 @dataclass(frozen=True)
 class FilePlan:
-    """A file is ``prefix``, the arrays of ``specs`` in this order, the checksums of these blocks, and ``text``."""
+    """A file is ``prefix``, the arrays of ``specs`` in this order, the checksums of these blocks,
+    and ``text``.
+    """
 
     prefix: bytes
     specs: Sequence[LeafSpec]
     text: bytes
 
 
-def plan_file(specs: Sequence[LeafSpec], tied: Mapping[str, str], tree: SavedTree | None, files: Sequence[str] = ()) -> FilePlan:
-    """Plan a file with the arrays ``specs``. ``tied`` maps further paths to one that may be among them. See FileIndex for the rest."""
+def plan_file(
+    specs: Sequence[LeafSpec],
+    tied: Mapping[str, str],
+    tree: SavedTree | None,
+    files: Sequence[str] = (),
+) -> FilePlan:
+    """Plan a file with the arrays ``specs``.
+
+    ``tied`` maps further paths to one that may be among them. See FileIndex for the rest.
+    """
     layout = plan_layout(specs)
-    arrays = {spec.path: (start + _ENTRY_BYTES, spec.size) for spec, start in zip(specs, layout.offsets, strict=True)}
+    arrays = {
+        spec.path: (start + _ENTRY_BYTES, spec.size)
+        for spec, start in zip(specs, layout.offsets, strict=True)
+    }
     arrays |= {path: arrays[first] for path, first in tied.items() if first in arrays}
-    described = json.dumps({"arrays": arrays, "tree": tree and vars(tree), "files": list(files)}, separators=(",", ":")).encode()
+    described = json.dumps(
+        {"arrays": arrays, "tree": tree and vars(tree), "files": list(files)}, separators=(",", ":")
+    ).encode()
     if len(described) > LARGEST_MANIFEST:
-        raise StateError(f"the description of the state has {len(described)} bytes, the limit is {LARGEST_MANIFEST}. Save lists as arrays")
+        raise StateError(
+            f"the description of the state has {len(described)} bytes, "
+            f"the limit is {LARGEST_MANIFEST}. Save lists as arrays"
+        )
     text = zlib.compress(described, 1)
     start = layout.size - len(layout.prefix)
     size = checksums_size(layout.size + _ENTRY_BYTES) + len(text)
-    entries = json.loads(layout.prefix[8:]) | {INDEX: {"dtype": "U8", "shape": [size], "data_offsets": [start, start + size]}}
-    header = json.dumps(entries, separators=(",", ":")).encode().ljust(len(layout.prefix) + _ENTRY_BYTES - 8)
-    return FilePlan(len(header).to_bytes(8, "little") + header, sorted(specs, key=lambda spec: arrays[spec.path]), text)
+    entries = json.loads(layout.prefix[8:]) | {
+        INDEX: {"dtype": "U8", "shape": [size], "data_offsets": [start, start + size]}
+    }
+    header = (
+        json.dumps(entries, separators=(",", ":"))
+        .encode()
+        .ljust(len(layout.prefix) + _ENTRY_BYTES - 8)
+    )
+    return FilePlan(
+        len(header).to_bytes(8, "little") + header,
+        sorted(specs, key=lambda spec: arrays[spec.path]),
+        text,
+    )
 
 
 def parse_index(file: FileEntry, data: bytes) -> CheckpointFileIndex:
-    """Verify and parse the end of a file. Do not trust it, because a job can write there. Raises StateError."""
+    """Verify and parse the end of a file.
+
+    Do not trust it, because a job can write there. Raises StateError.
+    """
     if xxhash.xxh3_64_hexdigest(data) != file.index_xxh3:
         raise checksum_error(file.name)
     end = file.bytes - file.index_bytes
     try:
-        body = json.loads(zlib.decompressobj().decompress(data[checksums_size(end) :], LARGEST_MANIFEST))
+        body = json.loads(
+            zlib.decompressobj().decompress(data[checksums_size(end) :], LARGEST_MANIFEST)
+        )
         arrays = {path: (start, size) for path, (start, size) in body["arrays"].items()}
-        if not all(type(start) is type(size) is int and 0 <= start <= start + size <= end for start, size in arrays.values()):
+        if not all(
+            type(start) is type(size) is int and 0 <= start <= start + size <= end
+            for start, size in arrays.values()
+        ):
             raise ValueError("an array is outside the file")
-        tree = None if body["tree"] is None else SavedTree(body["tree"]["skeleton"], list(body["tree"]["leaves"]))
-        return CheckpointFileIndex(data[: checksums_size(end)], arrays, tree, [str(name) for name in body["files"]])
+        tree = (
+            None
+            if body["tree"] is None
+            else SavedTree(body["tree"]["skeleton"], list(body["tree"]["leaves"]))
+        )
+        return CheckpointFileIndex(
+            data[: checksums_size(end)], arrays, tree, [str(name) for name in body["files"]]
+        )
     except (zlib.error, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise StateError(f"cannot read the index of {file.name}: {type(error).__name__}: {error}") from error
+        raise StateError(
+            f"cannot read the index of {file.name}: {type(error).__name__}: {error}"
+        ) from error
 
 
 def checksum_error(name: str) -> StateError:

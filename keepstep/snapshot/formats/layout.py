@@ -21,18 +21,28 @@ MAX_PREFIX = 100_000_000
 
 @dataclass(frozen=True)
 class SafetensorsLayout:
-    """``prefix`` is the length word and JSON header. ``offsets`` (of each array) and ``size`` (of the file) are in bytes."""
+    """``prefix`` is the length word and JSON header.
+
+    ``offsets`` (of each array) and ``size`` (of the file) are in bytes.
+    """
 
     prefix: bytes
     offsets: tuple[int, ...]
     size: int
 
 
-def plan_layout(specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = None) -> SafetensorsLayout:
-    """Lay out a safetensors file. Wide elements come first, so that every array is aligned. Within a width, small arrays come first.
+def plan_layout(
+    specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = None
+) -> SafetensorsLayout:
+    """Lay out a safetensors file.
 
-    Large arrays are sorted by size. So frozen weights lie together, and share almost no block with the adapters that train beside them."""
-    order = sorted(range(len(specs)), key=lambda i: (-_alignment(specs[i]), max(specs[i].size, LARGE - 1), i))
+    Wide elements come first, so that every array is aligned. Within a width, small arrays come
+    first. Large arrays are sorted by size. So frozen weights lie together, and share almost no
+    block with the adapters that train beside them.
+    """
+    order = sorted(
+        range(len(specs)), key=lambda i: (-_alignment(specs[i]), max(specs[i].size, LARGE - 1), i)
+    )
     entries: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
     starts = [0] * len(specs)
     at = 0
@@ -40,17 +50,26 @@ def plan_layout(specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = 
         spec = specs[i]
         known = safetensors_type(spec)
         shape = list(spec.shape) if known else [spec.size]
-        entries[spec.path] = {"dtype": known or "U8", "shape": shape, "data_offsets": [at, at + spec.size]}
+        entries[spec.path] = {
+            "dtype": known or "U8",
+            "shape": shape,
+            "data_offsets": [at, at + spec.size],
+        }
         starts[i] = at
         at += spec.size
     text = json.dumps(entries, separators=(",", ":")).encode()
     text += b" " * (-(8 + len(text)) % ALIGN)
     prefix = len(text).to_bytes(8, "little") + text
-    return SafetensorsLayout(prefix, tuple(len(prefix) + start for start in starts), len(prefix) + at)
+    return SafetensorsLayout(
+        prefix, tuple(len(prefix) + start for start in starts), len(prefix) + at
+    )
 
 
 def read_extents(read: Callable[[int, int], memoryview], size: int) -> dict[str, tuple[int, int]]:
-    """Return (start, end) in bytes of each array in a file of ``size`` bytes. ``read`` takes an offset and a size. Raises StateError."""
+    """Return (start, end) in bytes of each array in a file of ``size`` bytes.
+
+    ``read`` takes an offset and a size. Raises StateError.
+    """
     try:
         length = int.from_bytes(read(0, 8), "little")
         if length > MAX_PREFIX:
@@ -68,7 +87,9 @@ def read_extents(read: Callable[[int, int], memoryview], size: int) -> dict[str,
 
 
 def partition_by_size(sizes: Mapping[str, int], parts: int) -> dict[str, int]:
-    """Assign each path to one of ``parts`` parts, balanced by bytes: largest first, each to the smallest part."""
+    """Assign each path to one of ``parts`` parts, balanced by bytes: largest first, each to the
+    smallest part.
+    """
     loads = [(0, part) for part in range(parts)]
     owner = {}
     for path in sorted(sizes, key=lambda p: (-sizes[p], p)):
@@ -83,7 +104,9 @@ def specs_to_json(specs: Iterable[LeafSpec]) -> list[list[Any]]:
 
 
 def specs_from_json(rows: Sequence[Sequence[Any]]) -> list[LeafSpec]:
-    return [LeafSpec(path, kind, dtype, tuple(shape), size) for path, kind, dtype, shape, size in rows]
+    return [
+        LeafSpec(path, kind, dtype, tuple(shape), size) for path, kind, dtype, shape, size in rows
+    ]
 
 
 def _alignment(spec: LeafSpec) -> int:

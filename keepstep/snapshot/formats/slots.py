@@ -1,12 +1,17 @@
 """A rank's snapshot slots in shared memory: their format, and how agents read them.
 
-A slot is a file ``snap-<rank>-<slot>``: [4096-byte header][shared arrays][own arrays][shared description][own description]. Arrays are a
-safetensors image. A description has the checksums of the image's blocks, then JSON, and the header has the description's checksum. The
-shared part is this rank's portion of the state that is equal on all ranks. A replica from another node can replace it alone.
+A slot is a file ``snap-<rank>-<slot>``:
 
-- The writer sets WRITING first and COMPLETE last. Readers use only complete slots, so a writer killed in between does no harm.
-- Only the rank writes a slot, except that an agent may change ``pinned`` and set ``state`` to INVALID. It also completes
-  and repairs slots, before the rank has restored.
+    [4096-byte header][shared arrays][own arrays][shared description][own description]
+
+Arrays are a safetensors image. A description has the checksums of the image's blocks, then JSON,
+and the header has the description's checksum. The shared part is this rank's portion of the state
+that is equal on all ranks. A replica from another node can replace it alone.
+
+- The writer sets WRITING first and COMPLETE last. Readers use only complete slots, so a writer
+  killed in between does no harm.
+- Only the rank writes a slot, except that an agent may change ``pinned`` and set ``state`` to
+  INVALID. It also completes and repairs slots, before the rank has restored.
 """
 
 from __future__ import annotations
@@ -56,7 +61,10 @@ class SectionKind(StrEnum):
 
 @dataclass(frozen=True)
 class StoredSnapshot:
-    """A complete snapshot of one rank. Another node's replica can replace an invalid shared part. Unverified parts count as valid."""
+    """A complete snapshot of one rank.
+
+    Another node's replica can replace an invalid shared part. Unverified parts count as valid.
+    """
 
     rank: int
     step: int
@@ -75,11 +83,14 @@ class StoredSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class SlotHeader:
-    """``*_arrays`` and ``*_text`` are the sizes in bytes of the safetensors images and descriptions.
+    """``*_arrays`` and ``*_text`` are the sizes in bytes of the safetensors images and
+    descriptions.
 
-    ``sequence`` grows with each snapshot of the rank, across generations. ``sound`` means that the header matches its checksum, which
-    covers everything except ``state`` and ``pinned``. ``large``: the snapshot is safe only after a round of the agents, because it was
-    copied in the background or its own part is too large to send to the neighbor."""
+    ``sequence`` grows with each snapshot of the rank, across generations. ``sound`` means that the
+    header matches its checksum, which covers everything except ``state`` and ``pinned``. ``large``:
+    the snapshot is safe only after a round of the agents, because it was copied in the background
+    or its own part is too large to send to the neighbor.
+    """
 
     state: int
     pinned: bool
@@ -128,7 +139,18 @@ class SlotHeader:
     def pack(self) -> bytes:
         fields = (self.rank, self.world_size, self.step, self.generation, self.sequence)
         sizes = (self.shared_arrays, self.own_arrays, self.shared_text, self.own_text)
-        packed = _HEADER.pack(MAGIC, VERSION, self.state, self.pinned, *fields, *sizes, self.shared_xxh3, self.own_xxh3, self.large, 0)
+        packed = _HEADER.pack(
+            MAGIC,
+            VERSION,
+            self.state,
+            self.pinned,
+            *fields,
+            *sizes,
+            self.shared_xxh3,
+            self.own_xxh3,
+            self.large,
+            0,
+        )
         return packed[:_AT_CHECK] + _CHECK.pack(_header_checksum(packed))
 
 
@@ -137,7 +159,10 @@ NOTHING = SlotHeader(EMPTY, False, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
 
 @dataclass(frozen=True)
 class SlotSection:
-    """One part of a slot, parsed on first access. Its properties raise StateError if the bytes are invalid."""
+    """One part of a slot, parsed on first access.
+
+    Its properties raise StateError if the bytes are invalid.
+    """
 
     name: str
     image: memoryview
@@ -152,12 +177,19 @@ class SlotSection:
 
     def matches_checksum(self, checksum: int) -> bool:
         """Verify every byte. ``checksum``: that of the description, from the header."""
-        return xxhash.xxh3_64_intdigest(self.text) == checksum and matches_checksums(self.image, self.sums)
+        return xxhash.xxh3_64_intdigest(self.text) == checksum and matches_checksums(
+            self.image, self.sums
+        )
 
     def is_range_valid(self, start: int, size: int) -> bool:
-        """Verify the blocks that a range of the image touches, each only once. Verify the description first."""
+        """Verify the blocks that a range of the image touches, each only once.
+
+        Verify the description first.
+        """
         for at in range(start - start % BLOCK, min(start + size, len(self.image)), BLOCK):
-            if at not in self._verified and not matches_checksums(self.image[at : at + BLOCK], self.sums, at):
+            if at not in self._verified and not matches_checksums(
+                self.image[at : at + BLOCK], self.sums, at
+            ):
                 return False
             self._verified.add(at)
         return True
@@ -173,30 +205,42 @@ class SlotSection:
     def tree(self) -> SavedTree:
         try:
             described = self._described
-            return SavedTree(fill_skeleton(described["skeleton"], described["scalars"]), described["leaves"])
+            return SavedTree(
+                fill_skeleton(described["skeleton"], described["scalars"]), described["leaves"]
+            )
         except (ValueError, KeyError, IndexError, TypeError, AttributeError) as error:
             raise StateError(f"{self.name}: cannot read its description: {error}") from error
 
     @cached_property
     def arrays(self) -> dict[str, memoryview]:
         """The arrays by path, tied ones included."""
-        return {path: self.image[start : start + size] for path, (start, size) in self.places.items()}
+        return {
+            path: self.image[start : start + size] for path, (start, size) in self.places.items()
+        }
 
     @cached_property
     def places(self) -> dict[str, tuple[int, int]]:
         """(start, size) of each of these arrays in the image, in bytes."""
         found = read_extents(lambda at, size: self.image[at : at + size], len(self.image))
         stored = {path: (start, end - start) for path, (start, end) in found.items()}
-        return stored | {path: stored[first] for path, first in self.tied.items() if first in stored}
+        return stored | {
+            path: stored[first] for path, first in self.tied.items() if first in stored
+        }
 
     @property
     def tied(self) -> dict[str, str]:
-        """For each array that is the same tensor as an earlier one, the path of that one. Only the earlier one is in the image."""
+        """For each array that is the same tensor as an earlier one, the path of that one.
+
+        Only the earlier one is in the image.
+        """
         return dict(self._described.get("tied", {}))
 
     @property
     def frozen(self) -> frozenset[str]:
-        """The paths of arrays that will probably never change; only checksums prove that. The own part lists those of both parts."""
+        """The paths of arrays that will probably never change; only checksums prove that.
+
+        The own part lists those of both parts.
+        """
         return frozenset(self._described.get("frozen", ()))
 
 
@@ -221,7 +265,12 @@ def copy_path(shm: Path, rank: int, step: int) -> Path:
 
 def view_slot(header: SlotHeader, data: memoryview) -> SlotView:
     name = f"snapshot of rank {header.rank} at step {header.step}"
-    return SlotView(*(SlotSection(name, data[image], data[text]) for image, text in (header.shared_sections(), header.own_sections())))
+    return SlotView(
+        *(
+            SlotSection(name, data[image], data[text])
+            for image, text in (header.shared_sections(), header.own_sections())
+        )
+    )
 
 
 def read_header(path: Path) -> SlotHeader | None:
@@ -250,8 +299,13 @@ def parse_header(data: bytes) -> SlotHeader | None:
 _parse_known_header = lru_cache(maxsize=64)(parse_header)
 
 
-def list_snapshots(shm: Path, ranks: Sequence[int], verify: bool | Callable[[SlotHeader], bool]) -> list[StoredSnapshot]:
-    """Return the complete snapshots of ``ranks``. ``verify``: whether to check every byte, of all or of a given one."""
+def list_snapshots(
+    shm: Path, ranks: Sequence[int], verify: bool | Callable[[SlotHeader], bool]
+) -> list[StoredSnapshot]:
+    """Return the complete snapshots of ``ranks``.
+
+    ``verify``: whether to check every byte, of all or of a given one.
+    """
     found = []
     for rank, slot, path, header in iter_headers(shm, ranks):
         if header.state == COMPLETE:
@@ -259,12 +313,26 @@ def list_snapshots(shm: Path, ranks: Sequence[int], verify: bool | Callable[[Slo
             shared, own = _verify_sections(path, header) if verified else (None, None)
             problem = "; ".join(dict.fromkeys(p for p in (shared, own) if p)) or None
             valid = (shared is None, own is None)
-            found.append(StoredSnapshot(rank, header.step, header.generation, slot, header.pinned, *valid, problem, verified))
+            found.append(
+                StoredSnapshot(
+                    rank,
+                    header.step,
+                    header.generation,
+                    slot,
+                    header.pinned,
+                    *valid,
+                    problem,
+                    verified,
+                )
+            )
     return found
 
 
 def discard_newer(shm: Path, ranks: Sequence[int], step: int) -> None:
-    """Invalidate all snapshots newer than ``step``. Call it while no rank runs, before a generation restores ``step``."""
+    """Invalidate all snapshots newer than ``step``.
+
+    Call it while no rank runs, before a generation restores ``step``.
+    """
     for _, _, path, header in iter_headers(shm, ranks):
         if header.step > step or header.state == WRITING or not header.sound:
             _write_word(path, AT_STATE, INVALID)
@@ -273,7 +341,11 @@ def discard_newer(shm: Path, ranks: Sequence[int], step: int) -> None:
 
 def invalidate_snapshot(shm: Path, rank: int, step: int) -> bool:
     """Mark a damaged snapshot, so that it is never used. Return False if it no longer exists."""
-    paths = [path for _, _, path, header in iter_headers(shm, [rank]) if header.complete and header.step == step]
+    paths = [
+        path
+        for _, _, path, header in iter_headers(shm, [rank])
+        if header.complete and header.step == step
+    ]
     for path in paths:
         _write_word(path, AT_STATE, INVALID)
         _write_word(path, AT_PINNED, 0)
@@ -306,14 +378,20 @@ def pinned_steps(shm: Path, ranks: Sequence[int]) -> dict[int, int | None]:
 
 @contextlib.contextmanager
 def open_slot(shm: Path, rank: int, step: int) -> Iterator[SlotView]:
-    """Open the complete snapshot of ``step``. Raises StateError if it does not exist, or was overwritten while being read."""
+    """Open the complete snapshot of ``step``.
+
+    Raises StateError if it does not exist, or was overwritten while being read.
+    """
     for _, _, path, header in iter_headers(shm, [rank]):
         if header.complete and header.step == step:
             with map_slot(path, header) as data:
                 yield view_slot(header, data)
             now = read_header(path)
             if now is None or (now.sequence, now.state) != (header.sequence, COMPLETE):
-                raise StateError(f"snapshot of rank {rank} at step {step} was overwritten while it was read. Restart from an older state")
+                raise StateError(
+                    f"snapshot of rank {rank} at step {step} was overwritten while it was read. "
+                    "Restart from an older state"
+                )
             return
     raise StateError(f"{shm} has no complete snapshot of rank {rank} at step {step}")
 
@@ -332,20 +410,38 @@ def iter_headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Pa
             path = slot_path(shm, rank, slot)
             header = read_header(path)
             if header is not None:
-                yield rank, slot, path, header if header.rank == rank else replace(header, sound=False)
+                yield (
+                    rank,
+                    slot,
+                    path,
+                    header if header.rank == rank else replace(header, sound=False),
+                )
 
 
 def _verify_sections(path: Path, header: SlotHeader) -> tuple[str | None, str | None]:
-    """Verify checksums. Return the problems of (the shared part, the own part), or None for each."""
+    """Verify checksums.
+
+    Return the problems of (the shared part, the own part), or None for each.
+    """
     if not header.sound:
-        return (f"{path.name}: the header has a wrong checksum or rank, so the file was changed",) * 2
+        return (
+            f"{path.name}: the header has a wrong checksum or rank, so the file was changed",
+        ) * 2
     try:
         with map_slot(path, header) as data:
-            sound = [view_slot(header, data).part(part).matches_checksum(header.checksum(part)) for part in SectionKind]
+            sound = [
+                view_slot(header, data).part(part).matches_checksum(header.checksum(part))
+                for part in SectionKind
+            ]
     except StateError as error:
         return (str(error),) * 2
     shared, own = (
-        None if good else f"{path.name}: wrong checksum in the {part} part of step {header.step}, so its bytes were changed"
+        None
+        if good
+        else (
+            f"{path.name}: wrong checksum in the {part} part of step {header.step}, "
+            "so its bytes were changed"
+        )
         for part, good in zip(SectionKind, sound, strict=True)
     )
     return shared, own
@@ -357,11 +453,15 @@ def _header_checksum(packed: bytes) -> int:
 
 
 @contextlib.contextmanager
-def map_slot(path: Path, header: SlotHeader, access: int = mmap.ACCESS_READ) -> Iterator[memoryview]:
+def map_slot(
+    path: Path, header: SlotHeader, access: int = mmap.ACCESS_READ
+) -> Iterator[memoryview]:
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size < header.end:
-            raise StateError(f"{path.name}: the file was truncated to {size} bytes; its header says {header.end}")
+            raise StateError(
+                f"{path.name}: the file was truncated to {size} bytes; its header says {header.end}"
+            )
         # Closed automatically with its last view.
         yield memoryview(mmap.mmap(file.fileno(), header.end, access=access))
 

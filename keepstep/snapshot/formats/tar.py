@@ -1,4 +1,7 @@
-"""Finds the files in the tar of a checkpoint. It loads no NumPy, because servers and coordinators use it too."""
+"""Finds the files in the tar of a checkpoint.
+
+It loads no NumPy, because servers and coordinators use it too.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ LONGEST_NAME = 64  # of a checkpoint's files
 
 
 class _HeaderReader:
-    """Gives tarfile only ``allowance`` more bytes. It would load a header of any size into memory."""
+    """Gives tarfile only ``allowance`` more bytes.
+
+    It would load a header of any size into memory.
+    """
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -32,7 +38,10 @@ class _HeaderReader:
 
 
 def read_tar_members(file: IO[bytes]) -> dict[str, tuple[int, int]]:
-    """Return (offset, size) in bytes of each file in the tar of one checkpoint, by name. Raises StateError, OSError."""
+    """Return (offset, size) in bytes of each file in the tar of one checkpoint, by name.
+
+    Raises StateError, OSError.
+    """
     found: dict[str, tuple[int, int]] = {}
     try:
         for entry in _read_entries(file):
@@ -40,10 +49,15 @@ def read_tar_members(file: IO[bytes]) -> dict[str, tuple[int, int]]:
             if not entry.isfile() or len(name) > LONGEST_NAME:
                 continue
             if name == MANIFEST and name in found:
-                raise StateError("this tar file holds several checkpoints. Unpack it, and use the folder of one")
+                raise StateError(
+                    "this tar file holds several checkpoints. Unpack it, and use the folder of one"
+                )
             found[name] = entry.offset_data, entry.size
     except (tarfile.TarError, ValueError, IndexError) as error:
-        raise StateError(f"it is not a complete tar file ({error}). Download it again, or unpack it if it is compressed") from error
+        raise StateError(
+            f"it is not a complete tar file ({error}). "
+            "Download it again, or unpack it if it is compressed"
+        ) from error
     return found
 
 

@@ -1,4 +1,7 @@
-"""Files of arrays in shared memory, as holders of saved arrays. A file is mapped only during a read, and never written."""
+"""Files of arrays in shared memory, as holders of saved arrays.
+
+A file is mapped only during a read, and never written.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,15 @@ _open: weakref.WeakSet[MappedFile] = weakref.WeakSet()
 
 
 class MappedFile:
-    """``places``: (start, size) in bytes by path. None: those of the own part, which the first read looks up. Raises OSError.
+    """``places``: (start, size) in bytes by path.
 
-    The file must still have ``header`` after each read. It stays readable if it is removed or renamed."""
+    None: those of the own part, which the first read looks up. Raises OSError. The file must still
+    have ``header`` after each read. It stays readable if it is removed or renamed.
+    """
 
-    def __init__(self, path: Path, places: Mapping[str, tuple[int, int]] | None, header: SlotHeader) -> None:
+    def __init__(
+        self, path: Path, places: Mapping[str, tuple[int, int]] | None, header: SlotHeader
+    ) -> None:
         self._places = places
         self._name = path.name
         self._header = header
@@ -44,29 +51,42 @@ class MappedFile:
             memory = self.mapped()
             view = memoryview(memory)
             if self._places is None:
-                base, found = self._header.own_sections()[0].start, view_slot(self._header, view).own.places
+                base, found = (
+                    self._header.own_sections()[0].start,
+                    view_slot(self._header, view).own.places,
+                )
                 self._places = {name: (base + start, size) for name, (start, size) in found.items()}
         except (OSError, ValueError, StateError) as error:
             raise StateUnavailable(f"restore: cannot read {self._name}: {error}") from error
         for path, start, size in ranges:
             first, length = self._places.get(path, (0, -1))
             if start + size > length:
-                raise StateUnavailable(f"restore: {self._name} has no bytes {start} to {start + size} of {path}")
+                raise StateUnavailable(
+                    f"restore: {self._name} has no bytes {start} to {start + size} of {path}"
+                )
             at = first + start
             if at + size > len(view):
                 raise StateUnavailable(f"restore: {self._name} was truncated while it was read")
             if size >= LARGE:
                 with contextlib.suppress(OSError):
-                    memory.madvise(POPULATE_READ, at - at % mmap.PAGESIZE, size + at % mmap.PAGESIZE)
+                    memory.madvise(
+                        POPULATE_READ, at - at % mmap.PAGESIZE, size + at % mmap.PAGESIZE
+                    )
             yield view[at : at + size]
         before = self._header
         now = parse_header(os.pread(self._file, PACKED_HEADER, 0))
         if now is None or replace(now, pinned=before.pinned) != before:
-            raise StateUnavailable(f"restore: snapshot of rank {before.rank} at step {before.step} was overwritten while it was read")
+            raise StateUnavailable(
+                f"restore: snapshot of rank {before.rank} at step {before.step} was overwritten "
+                "while it was read"
+            )
 
 
 def _close_all() -> None:
-    """A loader's workers may start during a restore. They must not keep the memory of these files."""
+    """A loader's workers may start during a restore.
+
+    They must not keep the memory of these files.
+    """
     for file in list(_open):
         file.close()
 

@@ -1,6 +1,8 @@
-"""Opens the state that a rank restores: the slots of its node, or a folder of copies, such as a staged checkpoint.
+"""Opens the state that a rank restores: the slots of its node, or a folder of copies, such as a
+staged checkpoint.
 
-Its arrays are SavedArrays, which are read later. Any mismatch with the saved description raises StateError.
+Its arrays are SavedArrays, which are read later. Any mismatch with the saved description raises
+StateError.
 """
 
 from __future__ import annotations
@@ -12,7 +14,14 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.snapshot.formats.layout import specs_from_json
-from keepstep.snapshot.formats.slots import SectionKind, SlotHeader, SlotSection, iter_headers, map_slot, view_slot
+from keepstep.snapshot.formats.slots import (
+    SectionKind,
+    SlotHeader,
+    SlotSection,
+    iter_headers,
+    map_slot,
+    view_slot,
+)
 from keepstep.snapshot.reading.mapped_files import MappedFile
 from keepstep.snapshot.reading.remote_shards import (
     DESCRIPTION,
@@ -30,11 +39,20 @@ from keepstep.state.tree import StateError, StateUnavailable, unflatten_tree
 
 
 class OldRankTrees(LazyList):
-    """The own trees of the ``count`` ranks before a resize. Other nodes have those that are not ``here``. Raises OSError.
+    """The own trees of the ``count`` ranks before a resize.
 
-    ``progress`` is called after each description. Its methods raise StateUnavailable."""
+    Other nodes have those that are not ``here``. Raises OSError.
 
-    def __init__(self, count: int, here: dict[int, tuple[Path, SlotHeader]], elsewhere: RemoteCopies, progress: Callable[[], None]) -> None:
+    ``progress`` is called after each description. Its methods raise StateUnavailable.
+    """
+
+    def __init__(
+        self,
+        count: int,
+        here: dict[int, tuple[Path, SlotHeader]],
+        elsewhere: RemoteCopies,
+        progress: Callable[[], None],
+    ) -> None:
         self._count = count
         self._here = here
         self._elsewhere = elsewhere
@@ -54,21 +72,35 @@ class OldRankTrees(LazyList):
     def summaries(self) -> list[OldRankSummary]:
         if len(self._here) == self._count:  # a job on one node has no relay
             return [summarize_rank(old, tree)[0] for old, tree in enumerate(self)]
-        return [OldRankSummary(*json.loads(bytes(text))) for text in self._elsewhere.ask([(old, *SUMMARY) for old in range(self._count)])]
+        return [
+            OldRankSummary(*json.loads(bytes(text)))
+            for text in self._elsewhere.ask([(old, *SUMMARY) for old in range(self._count)])
+        ]
 
     def trees(self, ranks: Sequence[int]) -> dict[int, Any]:
         new = [old for old in ranks if old not in self._trees]
         try:
             for old in filter(self._here.__contains__, new):
-                self._add(old, describe_section(view_slot(self._here[old][1], memoryview(self._files[old].mapped())).own))
+                self._add(
+                    old,
+                    describe_section(
+                        view_slot(self._here[old][1], memoryview(self._files[old].mapped())).own
+                    ),
+                )
             others = [old for old in new if old not in self._here]
             if others:
-                for old, description in zip(others, self._elsewhere.ask([(old, *DESCRIPTION) for old in others]), strict=True):
+                for old, description in zip(
+                    others,
+                    self._elsewhere.ask([(old, *DESCRIPTION) for old in others]),
+                    strict=True,
+                ):
                     self._add(old, bytes(description))
         except StateUnavailable:
             raise
         except (StateError, OSError, ValueError) as error:
-            raise StateUnavailable(f"restore: cannot read the state of an old rank: {error}") from error
+            raise StateUnavailable(
+                f"restore: cannot read the state of an old rank: {error}"
+            ) from error
         return {old: self._trees[old] for old in ranks}
 
     def _add(self, old: int, description: bytes) -> None:
@@ -78,8 +110,11 @@ class OldRankTrees(LazyList):
 
 @dataclass(frozen=True)
 class RestoredState:
-    """``shared`` is equal on all ranks, ``own`` belongs to this rank. If another number of ranks saved the state, ``own`` is None and
-    ``ranks`` has the own trees of all ranks."""
+    """``shared`` is equal on all ranks, ``own`` belongs to this rank.
+
+    If another number of ranks saved the state, ``own`` is None and
+    ``ranks`` has the own trees of all ranks.
+    """
 
     step: int
     shared: Any
@@ -88,22 +123,38 @@ class RestoredState:
 
 
 def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> RestoredState:
-    """The ``local_ranks`` together hold the shared arrays. Raises StateError and OSError, but does not verify checksums."""
-    slots = {r: (path, header) for r, _, path, header in iter_headers(shm, local_ranks) if header.complete and header.step == step}
+    """The ``local_ranks`` together hold the shared arrays.
+
+    Raises StateError and OSError, but does not verify checksums.
+    """
+    slots = {
+        r: (path, header)
+        for r, _, path, header in iter_headers(shm, local_ranks)
+        if header.complete and header.step == step
+    }
     missing = [r for r in local_ranks if r not in slots]
     if missing:
         raise StateError(f"{shm} has no complete snapshot of rank {missing[0]} at step {step}")
     return RestoredState(
-        step, _read_section_tree(list(slots.values()), SectionKind.SHARED), _read_section_tree([slots[rank]], SectionKind.OWN)
+        step,
+        _read_section_tree(list(slots.values()), SectionKind.SHARED),
+        _read_section_tree([slots[rank]], SectionKind.OWN),
     )
 
 
 def open_copies(
-    shm: Path, folder: str, rank: int, world_size: int, saved_by: int | None = None, progress: Callable[[], None] = lambda: None
+    shm: Path,
+    folder: str,
+    rank: int,
+    world_size: int,
+    saved_by: int | None = None,
+    progress: Callable[[], None] = lambda: None,
 ) -> RestoredState:
     """Open a folder of copies that the agent has verified. Raises StateError and OSError.
 
-    ``saved_by``: the number of ranks that took them, if it may have others too. ``progress``: see OldRanks."""
+    ``saved_by``: the number of ranks that took them, if it may have others too. ``progress``: see
+    OldRanks.
+    """
     copies = list_copies(shm, folder, saved_by)
     wholes = [(path, header) for path, header in copies.items() if header.complete]
     if not wholes:
@@ -116,24 +167,35 @@ def open_copies(
         if rank not in here:
             raise StateError(f"{shm / folder} lacks the state of rank {rank}")
         return RestoredState(step, shared, _read_section_tree([here[rank]], SectionKind.OWN))
-    return RestoredState(step, shared, None, OldRankTrees(saved_by, here, RemoteCopies(shm, folder), progress))
+    return RestoredState(
+        step, shared, None, OldRankTrees(saved_by, here, RemoteCopies(shm, folder), progress)
+    )
 
 
 def _read_section_tree(slots: Sequence[tuple[Path, SlotHeader]], part: SectionKind) -> Any:
     """Return the tree of a part whose arrays are divided among ``slots``."""
     opened = [_open_section(path, header, part) for path, header in slots]
     first = opened[0][0]
-    files = {name: (file, size) for found, file in opened for name, (_, size) in found.places.items()}
+    files = {
+        name: (file, size) for found, file in opened for name, (_, size) in found.places.items()
+    }
     leaves = []
     for spec in specs_from_json(first.tree.leaves):
         file, size = files.get(spec.path, (None, 0))
         if file is None or size != spec.size:
-            raise StateError(f"the saved array {spec.path} {'is missing' if file is None else f'has {size} bytes instead of {spec.size}'}")
+            raise StateError(
+                f"the saved array {spec.path} "
+                f"{'is missing' if file is None else f'has {size} bytes instead of {spec.size}'}"
+            )
         leaves.append(SavedArray(spec, file))
     return unflatten_tree(first.tree.skeleton, leaves)
 
 
-def _open_section(path: Path, header: SlotHeader, part: SectionKind) -> tuple[SlotSection, MappedFile]:
+def _open_section(
+    path: Path, header: SlotHeader, part: SectionKind
+) -> tuple[SlotSection, MappedFile]:
     with map_slot(path, header) as data:
         found, base = view_slot(header, data).part(part), header.sections(part)[0].start
-    return found, MappedFile(path, {name: (base + start, size) for name, (start, size) in found.places.items()}, header)
+    return found, MappedFile(
+        path, {name: (base + start, size) for name, (start, size) in found.places.items()}, header
+    )

@@ -1,7 +1,8 @@
-"""How a rank reads the state of old ranks that other nodes keep after a resize. It asks its agent, over a Unix socket.
+"""How a rank reads the state of old ranks that other nodes keep after a resize.
 
-A request is one line of JSON: a folder of copies, and a list of ``PieceRange``. The answer has one frame for each piece, or ends with an
-error. A frame has its own checksum, from the node that verified the bytes.
+It asks its agent, over a Unix socket. A request is one line of JSON: a folder of copies, and a list
+of ``PieceRange``. The answer has one frame for each piece, or ends with an error. A frame has its
+own checksum, from the node that verified the bytes.
 """
 
 from __future__ import annotations
@@ -33,15 +34,27 @@ SHARED_FILE = "shared"  # in a staged checkpoint
 
 
 def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, SlotHeader]:
-    """Return the finished files in a folder of copies or a staged checkpoint, or in the links to it. Raises OSError."""
+    """Return the finished files in a folder of copies or a staged checkpoint, or in the links to
+    it.
+
+    Raises OSError.
+    """
     held = NodeFiles(shm).held(folder)
     paths = {path.name: path for place in (held, shm / folder) for path in sorted(place.glob("*"))}
-    found = {path: header for path in paths.values() if (header := read_header(path)) and header.sound}
-    return {path: each for path, each in found.items() if each.state in (COMPLETE, OWN_ONLY) and world_size in (None, each.world_size)}
+    found = {
+        path: header for path in paths.values() if (header := read_header(path)) and header.sound
+    }
+    return {
+        path: each
+        for path, each in found.items()
+        if each.state in (COMPLETE, OWN_ONLY) and world_size in (None, each.world_size)
+    }
 
 
 def index_local_sections(copies: dict[Path, SlotHeader]) -> dict[int, tuple[Path, SlotHeader]]:
-    return {header.rank: (path, header) for path, header in copies.items() if path.name != SHARED_FILE}
+    return {
+        header.rank: (path, header) for path, header in copies.items() if path.name != SHARED_FILE
+    }
 
 
 def compared_paths(part: SlotSection) -> list[str]:
@@ -56,13 +69,21 @@ def _digests(part: SlotSection) -> dict[str, int]:
 
 
 def describe_section(part: SlotSection) -> bytes:
-    return json.dumps([part.tree.skeleton, part.tree.leaves, _digests(part)], separators=(",", ":")).encode()
+    return json.dumps(
+        [part.tree.skeleton, part.tree.leaves, _digests(part)], separators=(",", ":")
+    ).encode()
 
 
 def parse_description(description: bytes, holder: Any) -> Any:
-    """Return the tree for a result of ``describe_section``. ``holder`` may be None if no array will be read. Raises StateError."""
+    """Return the tree for a result of ``describe_section``.
+
+    ``holder`` may be None if no array will be read. Raises StateError.
+    """
     skeleton, rows, digests = json.loads(description)
-    return unflatten_tree(skeleton, [SavedArray(spec, holder, digests.get(spec.path)) for spec in specs_from_json(rows)])
+    return unflatten_tree(
+        skeleton,
+        [SavedArray(spec, holder, digests.get(spec.path)) for spec in specs_from_json(rows)],
+    )
 
 
 def frame_header(data: bytes | memoryview, is_error: bool = False) -> bytes:
@@ -88,16 +109,23 @@ class RemoteCopies:
     folder: str
 
     def ask(self, pieces: Sequence[PieceRange]) -> Iterator[memoryview]:
-        """Yield the verified bytes of each piece, valid until the next one. Raises StateUnavailable."""
+        """Yield the verified bytes of each piece, valid until the next one.
+
+        Raises StateUnavailable.
+        """
         try:
             with socket.socket(socket.AF_UNIX) as connection:
                 with short_socket_path(self.shm) as path:
                     connection.connect(path)
-                connection.sendall(json.dumps([self.folder, pieces]).encode() + b"\n", socket.MSG_NOSIGNAL)
+                connection.sendall(
+                    json.dumps([self.folder, pieces]).encode() + b"\n", socket.MSG_NOSIGNAL
+                )
                 with connection.makefile("rb") as stream:
                     yield from _read_frames(stream, len(pieces))
         except (StateError, OSError) as error:
-            raise StateUnavailable(f"restore: cannot read the state that other nodes keep: {error}") from error
+            raise StateUnavailable(
+                f"restore: cannot read the state that other nodes keep: {error}"
+            ) from error
 
 
 def _read_frames(stream: BinaryIO, count: int) -> Iterator[memoryview]:
@@ -109,7 +137,9 @@ def _read_frames(stream: BinaryIO, count: int) -> Iterator[memoryview]:
         is_error, size, checksum = FRAME.unpack(head)
         if size > len(buffer):
             buffer = memoryview(bytearray(size))
-        if stream.readinto(data := buffer[:size]) < size or xxhash.xxh3_64_intdigest(data) != checksum:  # type: ignore[attr-defined]
+        data = buffer[:size]
+        received_bytes = stream.readinto(data)  # type: ignore[attr-defined]
+        if received_bytes < size or xxhash.xxh3_64_intdigest(data) != checksum:
             raise StateError("it was damaged or cut short during the transfer")
         if is_error:
             raise StateError(bytes(data).decode(errors="replace"))

@@ -1,8 +1,8 @@
 """Lets a new rank in a resize read a few old ranks' descriptions instead of all. PURE.
 
-Old ranks have the same form if their trees are equal apart from where their shards lie, and from what may differ between ranks. One of them
-can then stand for all. ``elastic.adapt_local_state`` decides the same for such a sample as for all ranks, and summaries locate the other
-shards.
+Old ranks have the same form if their trees are equal apart from where their shards lie, and from
+what may differ between ranks. One of them can then stand for all. ``elastic.adapt_local_state``
+decides the same for such a sample as for all ranks, and summaries locate the other shards.
 """
 
 from __future__ import annotations
@@ -33,18 +33,36 @@ class OldRankSummary(NamedTuple):
 
 
 def summarize_rank(rank: int, tree: dict[str, Any]) -> tuple[OldRankSummary, dict[SavedArray, int]]:
-    """Return (the summary of an old rank's own tree, the index of each piece in its ``boxes``). Arrays count by their digests."""
+    """Return (the summary of an old rank's own tree, the index of each piece in its ``boxes``).
+
+    Arrays count by their digests.
+    """
     outline = _OutlineBuilder(rank)
     form = []
     free = []
     stages = list_local_states(tree)
     for generators, own in stages:
-        loose = {name: part for name, part in own.parts.items() if name in generators or name in own.lead}
+        loose = {
+            name: part for name, part in own.parts.items() if name in generators or name in own.lead
+        }
         refused = [key for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
-        form.append((list(loose), own.lead, list(own.random), refused, outline.of(own.parts | dict.fromkeys(loose))))
-        free += [_checksum(_OutlineBuilder(rank).of(value)) for value in (*loose.values(), *own.random.values())]
+        form.append(
+            (
+                list(loose),
+                own.lead,
+                list(own.random),
+                refused,
+                outline.of(own.parts | dict.fromkeys(loose)),
+            )
+        )
+        free += [
+            _checksum(_OutlineBuilder(rank).of(value))
+            for value in (*loose.values(), *own.random.values())
+        ]
     boxes = [[list(offset), list(shape)] for *_, offset, shape in outline.boxes]
-    return OldRankSummary(_checksum(form), free, boxes, any(own.lead for _, own in stages)), outline.pieces
+    return OldRankSummary(
+        _checksum(form), free, boxes, any(own.lead for _, own in stages)
+    ), outline.pieces
 
 
 class _OutlineBuilder:
@@ -58,19 +76,35 @@ class _OutlineBuilder:
     def of(self, node: Any) -> Any:
         if is_sharded_node(node):
             layout = tuple(node[SHARDED]), tuple(node["placements"])
-            return SHARDED, layout, [self._piece(layout, offset, array) for offset, array in node["pieces"]]
+            return (
+                SHARDED,
+                layout,
+                [self._piece(layout, offset, array) for offset, array in node["pieces"]],
+            )
         if isinstance(node, dict):
             return type(node).__name__, [(key, self.of(value)) for key, value in node.items()]
         if isinstance(node, list | tuple):
-            return type(node).__name__, node if SCALARS.issuperset(map(type, node)) else [self.of(value) for value in node]
+            return type(node).__name__, node if SCALARS.issuperset(map(type, node)) else [
+                self.of(value) for value in node
+            ]
         # Without a digest, it must not pass as equal to that of another rank.
         if isinstance(node, SavedArray):
-            return node.spec.kind, node.spec.dtype, node.shape, node.digest, self._rank if node.digest is None else None
+            return (
+                node.spec.kind,
+                node.spec.dtype,
+                node.shape,
+                node.digest,
+                self._rank if node.digest is None else None,
+            )
         return node
 
-    def _piece(self, layout: tuple[Any, ...], offset: Sequence[int] | None, array: SavedArray) -> Any:
+    def _piece(
+        self, layout: tuple[Any, ...], offset: Sequence[int] | None, array: SavedArray
+    ) -> Any:
         if offset is not None:
-            self.pieces[array] = self.boxes.setdefault((layout, tuple(offset), array.shape), len(self.boxes))
+            self.pieces[array] = self.boxes.setdefault(
+                (layout, tuple(offset), array.shape), len(self.boxes)
+            )
         return array.spec.path, array.spec.kind, array.spec.dtype, self.pieces.get(array)
 
 
@@ -79,9 +113,11 @@ def _checksum(outline: Any) -> int:
 
 
 class OldRankSample:
-    """The old ranks that the new ``rank`` reads, as ``ranks``. What differs between any two old ranks also differs between two of these.
+    """The old ranks that the new ``rank`` reads, as ``ranks``.
 
-    New ranks choose different ones where they can, or all would ask the same node."""
+    What differs between any two old ranks also differs between two of these. New ranks choose
+    different ones where they can, or all would ask the same node.
+    """
 
     def __init__(self, summaries: Sequence[OldRankSummary], rank: int, world_size: int) -> None:
         self._summaries = summaries
@@ -98,28 +134,40 @@ class OldRankSample:
             self._stands_for[first] = members
             chosen.append(first)
             for i, value in enumerate(summaries[first].free):
-                chosen.append(next((old for old in others if summaries[old].free[i] != value), first))
+                chosen.append(
+                    next((old for old in others if summaries[old].free[i] != value), first)
+                )
         self.ranks = list(dict.fromkeys(chosen))
 
-    def complete(self, joined: Any, trees: dict[int, Any], holder: Callable[[int], ArraySource]) -> None:
-        """Give the shards in ``joined`` the pieces of all old ranks. It was joined from ``trees``, those of ``ranks``.
+    def complete(
+        self, joined: Any, trees: dict[int, Any], holder: Callable[[int], ArraySource]
+    ) -> None:
+        """Give the shards in ``joined`` the pieces of all old ranks.
 
-        Raises StateUnavailable."""
+        It was joined from ``trees``, those of ``ranks``. Raises StateUnavailable.
+        """
 
         @cache
         def places(first: int, index: int) -> ShardLocations:
-            return ShardLocations([(old, *self._summaries[old].boxes[index]) for old in self._stands_for[first]], self._near)
+            return ShardLocations(
+                [(old, *self._summaries[old].boxes[index]) for old in self._stands_for[first]],
+                self._near,
+            )
 
         known: dict[SavedArray, ShardLocations] = {}
         for first in self._stands_for:
             summary, pieces = summarize_rank(first, trees[first])
             if summary != self._summaries[first]:
-                raise StateUnavailable(f"restore: the state of rank {first} does not match its summary")
+                raise StateUnavailable(
+                    f"restore: the state of rank {first} does not match its summary"
+                )
             known |= {array: places(first, index) for array, index in pieces.items()}
         _distribute_pieces(joined, known, holder)
 
 
-def _distribute_pieces(node: Any, known: dict[SavedArray, ShardLocations], holder: Callable[[int], ArraySource]) -> None:
+def _distribute_pieces(
+    node: Any, known: dict[SavedArray, ShardLocations], holder: Callable[[int], ArraySource]
+) -> None:
     if is_sharded_node(node):
         sources = [(array, known[array]) for _, array in node["pieces"] if array in known]
         if sources:

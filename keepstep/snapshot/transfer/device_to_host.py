@@ -1,4 +1,7 @@
-"""Copies tensors from accelerators into a slot, with one wait for all of them. That needs page-locked memory, which CUDA calls pinned."""
+"""Copies tensors from accelerators into a slot, with one wait for all of them.
+
+That needs page-locked memory, which CUDA calls pinned.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ from keepstep.snapshot.transfer.host_copy import ArrayCopier
 SectionCopies = Iterable[tuple[Sequence[Any], ArrayCopier]]  # (arrays, their copier)
 POLL_S = 0.002
 NOT_LOCKED = (
-    "keepstep: Cannot page-lock the memory of snapshots ({problem}). Snapshots still work, but pause training for longer. "
+    "keepstep: Cannot page-lock the memory of snapshots ({problem}). "
+    "Snapshots still work, but pause training for longer. "
     "Check the node's free memory and its limit for locked memory (`ulimit -l`)"
 )
 
@@ -30,16 +34,25 @@ def devices_of(arrays: Sequence[Any]) -> set[Any]:
     kind = accelerator_type()
     if kind is None:
         return set()
-    return {device for device in {array.device for array in arrays if not getattr(array, "is_cpu", True)} if device.type == kind}
+    return {
+        device
+        for device in {array.device for array in arrays if not getattr(array, "is_cpu", True)}
+        if device.type == kind
+    }
 
 
 def has_pinned_tensor(arrays: Sequence[Any]) -> bool:
-    """Whether a tensor is in pinned host memory, which a copy from a device may still be filling."""
+    """Whether a tensor is in pinned host memory, which a copy from a device may still be
+    filling.
+    """
     return any(array.is_pinned() for array in arrays if getattr(array, "is_cpu", False))
 
 
 def copy_to_host(parts: SectionCopies, devices: set[Any], is_locked: bool) -> list[Any]:
-    """Copy the tensors on ``devices``, and wait. Return the arrays of all parts, with targets instead of those."""
+    """Copy the tensors on ``devices``, and wait.
+
+    Return the arrays of all parts, with targets instead of those.
+    """
     torch = sys.modules["torch"]
     for device in devices:
         # The script may still write on streams that we don't know.
@@ -59,18 +72,25 @@ def _queue_copies(parts: SectionCopies, devices: set[Any], is_locked: bool) -> l
         for i, target in copier.missing(arrays).items():
             if getattr(arrays[i], "device", None) in devices:
                 # torch would apply a pending negation on the host, before the bytes arrive.
-                result[first + i] = target.copy_(arrays[i].resolve_neg().resolve_conj(), non_blocking=is_locked)
+                result[first + i] = target.copy_(
+                    arrays[i].resolve_neg().resolve_conj(), non_blocking=is_locked
+                )
     return result
 
 
 class SideStreamCopy:
-    """A download that another thread queues on side streams, after all that the creating thread has queued so far.
+    """A download that another thread queues on side streams, after all that the creating thread has
+    queued so far.
 
-    ``holds`` has two timed events for each stream that had to wait for it."""
+    ``holds`` has two timed events for each stream that had to wait for it.
+    """
 
     def __init__(self, devices: set[Any]) -> None:
         self._torch = sys.modules["torch"]
-        self._ready = {device: self._torch.accelerator.current_stream(device).record_event() for device in devices}
+        self._ready = {
+            device: self._torch.accelerator.current_stream(device).record_event()
+            for device in devices
+        }
         self._done: dict[Any, Any] = {}
         self.holds: dict[Any, tuple[Any, Any]] = {}
 
@@ -82,14 +102,23 @@ class SideStreamCopy:
             _side_stream(device).wait_event(ready)
 
     def queue(self, parts: SectionCopies, is_locked: bool) -> list[Any]:
-        """Like ``copy_to_host``, without the wait. It copies tensors on the host at once, so that no live tensor is returned."""
+        """Like ``copy_to_host``, without the wait.
+
+        It copies tensors on the host at once, so that no live tensor is returned.
+        """
         arrays = _queue_copies(parts, {*self._ready, self._torch.device("cpu")}, is_locked)
         # What is still on a device is in the slot already. If the slot's copy is damaged, it is too
         # late to repair it.
-        return [one if getattr(one, "is_cpu", True) else self._torch.empty(0, device="meta") for one in arrays]
+        return [
+            one if getattr(one, "is_cpu", True) else self._torch.empty(0, device="meta")
+            for one in arrays
+        ]
 
     def fetch(self, *lists: Sequence[Any]) -> list[list[Any]]:
-        """End the download with these small tensors. Return them on the host, where they are valid once it has arrived."""
+        """End the download with these small tensors.
+
+        Return them on the host, where they are valid once it has arrived.
+        """
         fetched = [[tensor.to("cpu", non_blocking=True) for tensor in tensors] for tensors in lists]
         self._sources = lists  # otherwise another stream could reuse their memory
         self._done = {device: _side_stream(device).record_event() for device in self._ready}
@@ -113,7 +142,10 @@ class SideStreamCopy:
             if stream not in self.holds:
                 begun = stream.record_event(self._torch.Event(device, enable_timing=True))
                 stream.wait_event(done)
-                self.holds[stream] = begun, stream.record_event(self._torch.Event(device, enable_timing=True))
+                self.holds[stream] = (
+                    begun,
+                    stream.record_event(self._torch.Event(device, enable_timing=True)),
+                )
 
 
 @cache
@@ -122,7 +154,9 @@ def _side_stream(device: Any) -> Any:
 
 
 class PageLock:
-    """Page-locks a mapping if it can, and keeps it mapped and locked as long as this object lives."""
+    """Page-locks a mapping if it can, and keeps it mapped and locked as long as this
+    object lives.
+    """
 
     def __init__(self, memory: mmap.mmap, device: Any) -> None:
         self.is_locked = False
@@ -132,7 +166,9 @@ class PageLock:
             return
         # A failure stays in the thread's "last error", and torch would raise it at the script's
         # next kernel. So use another thread.
-        thread = threading.Thread(target=self._lock, args=(vendor, memory, device), name="keepstep-page-lock")
+        thread = threading.Thread(
+            target=self._lock, args=(vendor, memory, device), name="keepstep-page-lock"
+        )
         with contextlib.suppress(RuntimeError):  # some versions of Python start no threads at exit
             thread.start()
             thread.join()
@@ -151,13 +187,20 @@ class PageLock:
 
 
 def _using_device(device: Any) -> Any:
-    """Return a context in which ``device`` is the current one. Before torch 2.8, only the device's own module has that."""
+    """Return a context in which ``device`` is the current one.
+
+    Before torch 2.8, only the device's own module has that.
+    """
     torch = sys.modules["torch"]
-    using = getattr(torch.accelerator, "device_index", None) or torch.get_device_module(device).device
+    using = (
+        getattr(torch.accelerator, "device_index", None) or torch.get_device_module(device).device
+    )
     return using(device.index)
 
 
-def _unlock(vendor: vendors.GpuVendor, address: int, memory: mmap.mmap, device: Any, owner: int) -> None:
+def _unlock(
+    vendor: vendors.GpuVendor, address: int, memory: mmap.mmap, device: Any, owner: int
+) -> None:
     # A fork must not call the driver, nor unmap addresses that it may have reused.
     if os.getpid() != owner:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(memory))

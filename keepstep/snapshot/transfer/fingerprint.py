@@ -1,8 +1,9 @@
 """Tells whether tensors on an accelerator have changed, without downloading them.
 
-A fingerprint has one number for each chunk of a tensor: the sum of its 32-bit words, each times the random odd key of its position, modulo
-2**64. This is multilinear hashing (Lemire and Kaser, "Strongly universal string hashing is fast", 2014). Integer sums are exact in any
-order. A change of one word always shows, and any other change is missed with a probability of at most 2**-32.
+A fingerprint has one number for each chunk of a tensor: the sum of its 32-bit words, each times the
+random odd key of its position, modulo 2**64. This is multilinear hashing (Lemire and Kaser,
+"Strongly universal string hashing is fast", 2014). Integer sums are exact in any order. A change of
+one word always shows, and any other change is missed with a probability of at most 2**-32.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ SEED = 0x4B53  # of the keys, so that ranks can compare their fingerprints
 
 
 def fingerprint_tensors(tensors: Mapping[int, Any]) -> dict[int, Hashable]:
-    """Return the fingerprints of those tensors that can have one. It runs on the current stream, and waits once for each device."""
+    """Return the fingerprints of those tensors that can have one.
+
+    It runs on the current stream, and waits once for each device.
+    """
     torch = sys.modules["torch"]
     by_device: dict[Any, dict[int, Any]] = defaultdict(dict)
     for key, tensor in tensors.items():
@@ -29,15 +33,29 @@ def fingerprint_tensors(tensors: Mapping[int, Any]) -> dict[int, Hashable]:
     for device, chunked in by_device.items():
         try:
             keys = _keys(device)
-            sums = iter(torch.stack([(chunk * keys[: len(chunk)]).sum() for chunks in chunked.values() for chunk in chunks]).tolist())
+            sums = iter(
+                torch.stack(
+                    [
+                        (chunk * keys[: len(chunk)]).sum()
+                        for chunks in chunked.values()
+                        for chunk in chunks
+                    ]
+                ).tolist()
+            )
         except torch.OutOfMemoryError:  # a download needs no memory on the device
             continue
-        found |= {key: (tensors[key].stride(), *(next(sums) for _ in chunks)) for key, chunks in chunked.items()}
+        found |= {
+            key: (tensors[key].stride(), *(next(sums) for _ in chunks))
+            for key, chunks in chunked.items()
+        }
     return found
 
 
 def _words(tensor: Any) -> Any:
-    """Return the tensor's memory as a vector of integers. Return None if it has gaps, or does not hold the values as they are."""
+    """Return the tensor's memory as a vector of integers.
+
+    Return None if it has gaps, or does not hold the values as they are.
+    """
     torch = sys.modules["torch"]
     # Such as channels_last.
     dense = tensor.detach().permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))

@@ -1,10 +1,11 @@
 """Copies arrays into mapped memory and computes their checksums on the way.
 
-The checksums cover the bytes as read back from the target. Each block is hashed while it is still in the CPU cache, so copying and hashing
-together take little longer than copying alone.
+The checksums cover the bytes as read back from the target. Each block is hashed while it is still
+in the CPU cache, so copying and hashing together take little longer than copying alone.
 
-A large array that has never changed is compared with the target instead, and only blocks that differ are written. On an accelerator, its
-fingerprint is compared. Both happen at every copy, and both repair a damaged target.
+A large array that has never changed is compared with the target instead, and only blocks that
+differ are written. On an accelerator, its fingerprint is compared. Both happen at every copy, and
+both repair a damaged target.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ from keepstep.snapshot.transfer.frozen_arrays import ArrayContent, FrozenArrayDe
 from keepstep.state.tree import LeafSpec, numpy_type
 
 _LIBC = ctypes.cdll.msvcrt if hasattr(ctypes, "WinDLL") else ctypes.CDLL(None)
-_memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(("memcmp", _LIBC))
+_memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
+    ("memcmp", _LIBC)
+)
 
 
 @dataclass
@@ -65,13 +68,22 @@ class _ImageChecksums:
 
 
 class ArrayCopier:
-    """Writes a safetensors image of ``size`` bytes at offset ``base`` of ``memory``. ``copy`` takes arrays in the order of ``specs``.
+    """Writes a safetensors image of ``size`` bytes at offset ``base`` of ``memory``.
 
-    ``targets`` has the view that each array goes to, by index. Pass that view instead of an array that is already there.
-    ``written`` counts the bytes of arrays that the last copy had to write."""
+    ``copy`` takes arrays in the order of ``specs``.
+
+    ``targets`` has the view that each array goes to, by index. Pass that view instead of an array
+    that is already there. ``written`` counts the bytes of arrays that the last copy had to write.
+    """
 
     def __init__(
-        self, memory: mmap.mmap, base: int, size: int, specs: Sequence[LeafSpec], layout: SafetensorsLayout, frozen: FrozenArrayDetector
+        self,
+        memory: mmap.mmap,
+        base: int,
+        size: int,
+        specs: Sequence[LeafSpec],
+        layout: SafetensorsLayout,
+        frozen: FrozenArrayDetector,
     ) -> None:
         self._memory = memory
         self._frozen = frozen
@@ -86,13 +98,19 @@ class ArrayCopier:
         self._present: set[int] = set()  # likewise
         self.written = 0
 
-    def _batches(self, base: int, specs: Sequence[LeafSpec], layout: SafetensorsLayout) -> list[_SmallArrays | _LargeArray]:
+    def _batches(
+        self, base: int, specs: Sequence[LeafSpec], layout: SafetensorsLayout
+    ) -> list[_SmallArrays | _LargeArray]:
         work: list[_SmallArrays | _LargeArray] = []
-        for i in sorted((i for i, s in enumerate(specs) if s.size), key=lambda i: layout.offsets[i]):
+        for i in sorted(
+            (i for i, s in enumerate(specs) if s.size), key=lambda i: layout.offsets[i]
+        ):
             spec = specs[i]
             start = layout.offsets[i]
             end = start + spec.size
-            view = self.targets[i] = (_torch_view if spec.kind == "torch" else _numpy_view)(self._memory, spec, base + start)
+            view = self.targets[i] = (_torch_view if spec.kind == "torch" else _numpy_view)(
+                self._memory, spec, base + start
+            )
             if spec.size >= LARGE:
                 work.append(_LargeArray(start, end, i, view, spec.path))
                 continue
@@ -107,19 +125,39 @@ class ArrayCopier:
         return work
 
     def missing(self, arrays: Sequence[Any]) -> dict[int, Any]:
-        """Return ``targets`` without the tensors on accelerators that the image holds already. Pass those to ``copy`` as they are.
+        """Return ``targets`` without the tensors on accelerators that the image holds already.
 
-        It reads frozen tensors on the current stream, and then waits for it."""
-        frozen = [batch for batch in self._large if batch.path in self._frozen.paths and not getattr(arrays[batch.index], "is_cpu", True)]
-        found = self._fingerprints = fingerprint_tensors({batch.index: arrays[batch.index] for batch in frozen}) if frozen else {}
-        known = {batch.index: self._frozen.content_of(batch.path, found[batch.index]) for batch in frozen if batch.index in found}
-        self._present = {i for i, content in known.items() if content is not None and content == self._held.get(i)}
+        Pass those to ``copy`` as they are. It reads frozen tensors on the current stream, and then
+        waits for it.
+        """
+        frozen = [
+            batch
+            for batch in self._large
+            if batch.path in self._frozen.paths and not getattr(arrays[batch.index], "is_cpu", True)
+        ]
+        found = self._fingerprints = (
+            fingerprint_tensors({batch.index: arrays[batch.index] for batch in frozen})
+            if frozen
+            else {}
+        )
+        known = {
+            batch.index: self._frozen.content_of(batch.path, found[batch.index])
+            for batch in frozen
+            if batch.index in found
+        }
+        self._present = {
+            i
+            for i, content in known.items()
+            if content is not None and content == self._held.get(i)
+        }
         return {i: view for i, view in self.targets.items() if i not in self._present}
 
     def copy(self, arrays: Sequence[Any]) -> bytes:
         """Copy the arrays. Return the checksums of the image's blocks.
 
-        A tensor that is not ``missing`` may be a meta tensor. Then it raises OSError if the image's copy is damaged."""
+        A tensor that is not ``missing`` may be a meta tensor. Then it raises OSError if the image's
+        copy is damaged.
+        """
         torch = sys.modules.get("torch")
         present = {i for i in self._present if not arrays[i].is_cpu}
         prints = self._fingerprints
@@ -133,14 +171,22 @@ class ArrayCopier:
                 self._held = {}  # if the repair fails, the next copy downloads them
                 if any(arrays[i].is_meta for i in damaged):
                     raise OSError("a frozen tensor has changed in shared memory")
-                sums, held = self._copy([arrays[i] if i in damaged else self.targets.get(i) for i in range(len(arrays))], present - damaged)
+                sums, held = self._copy(
+                    [
+                        arrays[i] if i in damaged else self.targets.get(i)
+                        for i in range(len(arrays))
+                    ],
+                    present - damaged,
+                )
         self._held = held
         for batch in self._large:
             if batch.index in held:
                 self._frozen.observe(batch.path, held[batch.index], prints.get(batch.index))
         return sums
 
-    def _copy(self, arrays: Sequence[Any], present: set[int]) -> tuple[bytes, dict[int, ArrayContent]]:
+    def _copy(
+        self, arrays: Sequence[Any], present: set[int]
+    ) -> tuple[bytes, dict[int, ArrayContent]]:
         """Return the checksums, and the contents of the arrays that may be frozen."""
         prefix = self._layout.prefix
         end = self._layout.size
@@ -156,14 +202,24 @@ class ArrayCopier:
                 self._copy_large(batch, arrays[batch.index], sums)
             sums.filled(batch.end)
         done = sums.result()
-        return done, {batch.index: self._content(batch, done) for batch in self._large if batch.path not in self._frozen.changing}
+        return done, {
+            batch.index: self._content(batch, done)
+            for batch in self._large
+            if batch.path not in self._frozen.changing
+        }
 
     def _content(self, batch: _LargeArray, sums: bytes) -> ArrayContent:
-        """Take the checksums of the array's own blocks, and hash only its ends, which share blocks with other arrays."""
+        """Take the checksums of the array's own blocks, and hash only its ends, which share blocks
+        with other arrays.
+        """
         first = min(batch.start + -batch.start % BLOCK, batch.end)
         last = max(batch.end - batch.end % BLOCK, first)
-        ends = block_checksums(self._view[batch.start : first]) + block_checksums(self._view[last : batch.end])
-        return ArrayContent((batch.start, batch.end), sums[first // BLOCK * SUM : last // BLOCK * SUM] + ends)
+        ends = block_checksums(self._view[batch.start : first]) + block_checksums(
+            self._view[last : batch.end]
+        )
+        return ArrayContent(
+            (batch.start, batch.end), sums[first // BLOCK * SUM : last // BLOCK * SUM] + ends
+        )
 
     def _copy_large(self, batch: _LargeArray, array: Any, sums: _ImageChecksums) -> None:
         source = None if array is batch.view else plain_address(array)
@@ -175,7 +231,9 @@ class ArrayCopier:
             end = min(block + BLOCK, batch.end)
             if source is None:
                 self.written += end - start
-            elif not compare or _memcmp(self._address + start, source + start - batch.start, end - start):
+            elif not compare or _memcmp(
+                self._address + start, source + start - batch.start, end - start
+            ):
                 ctypes.memmove(self._address + start, source + start - batch.start, end - start)
                 self.written += end - start
             sums.filled(end)
@@ -197,17 +255,23 @@ def _assign(view: Any, array: Any) -> None:
 
 
 def plain_address(array: Any) -> int | None:
-    """Return the address of the array's bytes if they are in host memory in storage order, else None."""
+    """Return the address of the array's bytes if they are in host memory in storage order, else
+    None.
+    """
     if hasattr(array, "data_ptr"):
-        plain = array.is_cpu and array.is_contiguous() and not array.is_conj() and not array.is_neg()
+        plain = (
+            array.is_cpu and array.is_contiguous() and not array.is_conj() and not array.is_neg()
+        )
         return int(array.data_ptr()) if plain else None
     return int(array.__array_interface__["data"][0]) if array.flags.c_contiguous else None
 
 
 def host_bytes(array: Any) -> Any:
-    """Return the bytes at the ``plain_address`` as a buffer, or None. It does not keep the array alive.
+    """Return the bytes at the ``plain_address`` as a buffer, or None.
 
-    It runs no torch operation, which is slow in cold caches. And after ``tensor.numpy()``, torch could never resize that storage again."""
+    It does not keep the array alive. It runs no torch operation, which is slow in cold caches. And
+    after ``tensor.numpy()``, torch could never resize that storage again.
+    """
     address = plain_address(array)
     return (ctypes.c_char * array.nbytes).from_address(address) if address else None
 
@@ -216,11 +280,15 @@ def _torch_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> Any:
     import torch
 
     dtype = getattr(torch, spec.dtype)
-    return torch.frombuffer(memory, dtype=dtype, count=spec.size // dtype.itemsize, offset=offset).view(spec.shape)
+    return torch.frombuffer(
+        memory, dtype=dtype, count=spec.size // dtype.itemsize, offset=offset
+    ).view(spec.shape)
 
 
 def _numpy_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> Any:
     import numpy as np
 
     dtype = numpy_type(spec.dtype)
-    return np.frombuffer(memory, dtype=dtype, count=spec.size // dtype.itemsize, offset=offset).reshape(spec.shape)
+    return np.frombuffer(
+        memory, dtype=dtype, count=spec.size // dtype.itemsize, offset=offset
+    ).reshape(spec.shape)

@@ -1,6 +1,7 @@
 """Decides how many snapshots per rank fit into a node's memory, before any memory is taken.
 
-It counts all ranks of the node, so that ranks that start together do not claim the same bytes. It leaves a tenth free on top.
+It counts all ranks of the node, so that ranks that start together do not claim the same bytes. It
+leaves a tenth free on top.
 """
 
 from __future__ import annotations
@@ -18,19 +19,31 @@ from keepstep.system.free_memory import MARGIN, free_bytes
 
 _EFFECTS = {
     2: "Training continues, but takes no snapshots while a checkpoint is being written",
-    1: "Training continues, but takes snapshots only for checkpoints, so a failure loses the steps since the last checkpoint",
+    1: (
+        "Training continues, but takes snapshots only for checkpoints, "
+        "so a failure loses the steps since the last checkpoint"
+    ),
 }
 
 
-UNPROTECTED = "to train without protection, set checkpoint.every_steps and checkpoint.every_seconds to null"
+UNPROTECTED = (
+    "to train without protection, set checkpoint.every_steps and checkpoint.every_seconds to null"
+)
 
 
 class NoRoomForSnapshots(StateError):
-    """Not even one snapshot fits into memory, so there can be no checkpoint either. The script is not to blame."""
+    """Not even one snapshot fits into memory, so there can be no checkpoint either.
+
+    The script is not to blame.
+    """
 
 
 def count_fitting_slots(shm: Path, size: int, local_ranks: int) -> int:
-    """Return how many slots of ``size`` bytes each local rank may have, at most SLOTS, including existing ones. Raises OSError."""
+    """Return how many slots of ``size`` bytes each local rank may have, at most SLOTS, including
+    existing ones.
+
+    Raises OSError.
+    """
     each = size * max(1, local_ranks)
     reclaim_memory(shm, (SLOTS * each - _count_held(shm)) * MARGIN)
     return min(SLOTS, int(_capacity_bytes(shm) // each)) or int(
@@ -39,16 +52,23 @@ def count_fitting_slots(shm: Path, size: int, local_ranks: int) -> int:
 
 
 def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> None:
-    """Raise StateError unless ``parity`` more bytes leave room for two slots per rank. ``sizes``: the bytes of a slot, by rank.
+    """Raise StateError unless ``parity`` more bytes leave room for two slots per rank.
 
-    Without a second slot, any failure would go back to a checkpoint. Without parity, only the loss of a node does."""
+    ``sizes``: the bytes of a slot, by rank. Without a second slot, any failure would go back to a
+    checkpoint. Without parity, only the loss of a node does.
+    """
     files = NodeFiles(shm)
-    slots = sum(size * max(0, 2 - sum(files.snapshot(rank, slot).exists() for slot in range(SLOTS))) for rank, size in sizes.items())
+    slots = sum(
+        size * max(0, 2 - sum(files.snapshot(rank, slot).exists() for slot in range(SLOTS)))
+        for rank, size in sizes.items()
+    )
     wanted = (slots + parity) * MARGIN
     missing = wanted - reclaim_memory(shm, wanted)
     if missing > 0:
         remedy = f"Enlarge shared memory ({shm.parent}) and the memory limit, or use more nodes"
-        raise StateError(f"a node lacks {math.ceil(missing / 2**20):,} MiB of memory for it. {remedy}")
+        raise StateError(
+            f"a node lacks {math.ceil(missing / 2**20):,} MiB of memory for it. {remedy}"
+        )
 
 
 def _capacity_bytes(shm: Path, evict: bool = False) -> float:
@@ -66,8 +86,13 @@ def _count_held(shm: Path) -> int:
     return held
 
 
-def no_capacity_error(shm: Path, size: int, local_ranks: int, error: OSError | None = None) -> NoRoomForSnapshots:
-    """Return the error for a rank that cannot have one slot of ``size`` bytes. ``error``: why writing it failed."""
+def no_capacity_error(
+    shm: Path, size: int, local_ranks: int, error: OSError | None = None
+) -> NoRoomForSnapshots:
+    """Return the error for a rank that cannot have one slot of ``size`` bytes.
+
+    ``error``: why writing it failed.
+    """
     needed = size * max(1, local_ranks) * MARGIN / 2**20
     try:
         there = f"{_capacity_bytes(shm, evict=True) * MARGIN / 2**20:,.0f} MiB are available"
@@ -75,9 +100,11 @@ def no_capacity_error(shm: Path, size: int, local_ranks: int, error: OSError | N
         there = "its folder cannot be read"
         error = unreadable
     return NoRoomForSnapshots(
-        f"Cannot save the training state{f' ({error.strerror})' if error else ''}. One snapshot needs {needed:,.0f} MiB on this node, and "
-        f"{there}. Enlarge shared memory ({shm.parent}) and the memory limit to hold {SLOTS * needed:,.0f} MiB, or use larger nodes. "
-        f"Sharded state needs up to {2 * needed:,.0f} MiB more for parity.\n"
+        f"Cannot save the training state{f' ({error.strerror})' if error else ''}. "
+        f"One snapshot needs {needed:,.0f} MiB on this node, and {there}. "
+        f"Enlarge shared memory ({shm.parent}) and the memory limit to hold {SLOTS * needed:,.0f} "
+        f"MiB, or use larger nodes. Sharded state needs up to {2 * needed:,.0f} MiB more for "
+        "parity.\n"
         f"Or, {UNPROTECTED}"
     )
 
@@ -85,6 +112,7 @@ def no_capacity_error(shm: Path, size: int, local_ranks: int, error: OSError | N
 def shortage_warning(slots: int, size: int, shm: Path) -> str:
     """Return a warning for the user that only ``slots`` snapshots fit."""
     return (
-        f"Memory has room for only {slots} of {SLOTS} snapshots of {size / 2**20:.0f} MiB per rank. {_EFFECTS[slots]}. "
-        f"Enlarge shared memory ({shm.parent}) or the memory limit, or use more nodes"
+        f"Memory has room for only {slots} of {SLOTS} snapshots of {size / 2**20:.0f} MiB per "
+        f"rank. {_EFFECTS[slots]}. Enlarge shared memory ({shm.parent}) or the memory limit, "
+        "or use more nodes"
     )

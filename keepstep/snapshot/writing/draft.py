@@ -13,11 +13,21 @@ from keepstep.snapshot.writing.slot_file import SlotFile
 
 
 class SnapshotDraft:
-    """``arrays`` are live, those of the shared part first. Nothing happens to the slot until ``open``, which any thread may call.
+    """``arrays`` are live, those of the shared part first.
 
-    ``cold``: memory had to be reserved or page-locked. ``written`` counts bytes."""
+    Nothing happens to the slot until ``open``, which any thread may call.
 
-    def __init__(self, slot: SlotFile, header: SlotHeader, plan: SlotPlan, arrays: list[Any], texts: tuple[bytes, bytes]) -> None:
+    ``cold``: memory had to be reserved or page-locked. ``written`` counts bytes.
+    """
+
+    def __init__(
+        self,
+        slot: SlotFile,
+        header: SlotHeader,
+        plan: SlotPlan,
+        arrays: list[Any],
+        texts: tuple[bytes, bytes],
+    ) -> None:
         self.slot = slot
         self.header = header
         self.arrays = arrays
@@ -44,4 +54,8 @@ class SnapshotDraft:
 
     def targets(self) -> list[Any]:
         """Return the place of each array in the slot; None for an empty one."""
-        return [copier.targets.get(i) for specs, copier in self.parts(self.specs) for i in range(len(specs))]
+        return [
+            copier.targets.get(i)
+            for specs, copier in self.parts(self.specs)
+            for i in range(len(specs))
+        ]

@@ -1,10 +1,13 @@
-"""How a rank or an agent gets into an agent's port. Both ends prove that they know the port's token, without sending it.
+"""How a rank or an agent gets into an agent's port.
+
+Both ends prove that they know the port's token, without sending it.
 
 1. The caller sends its greeting and a nonce.
 2. The listener sends a nonce and its proof.
 3. The caller sends its proof.
 
-In release 0.2, a rank sends the token instead. The length of a token shows whether its port expects that.
+In release 0.2, a rank sends the token instead. The length of a token shows whether its port expects
+that.
 """
 
 from __future__ import annotations
@@ -29,7 +32,9 @@ def sign_nonces(token: str, role: bytes, nonces: bytes) -> bytes:
     return hmac.digest(token.encode(), role + nonces, "sha256")
 
 
-def open_connection(host: str, port: int, token: str, greeting: bytes, timeout_s: float) -> socket.socket:
+def open_connection(
+    host: str, port: int, token: str, greeting: bytes, timeout_s: float
+) -> socket.socket:
     """Connect to an agent's port, and do the caller's half of the handshake. Raises OSError."""
     with contextlib.ExitStack() as unless_proved:
         connection = unless_proved.enter_context(socket.create_connection((host, port), timeout_s))

@@ -1,10 +1,12 @@
 """Chooses how often to take a snapshot, based on what it costs. PURE.
 
-"auto" is the smallest number of steps between snapshots that keeps their cost under 1 % of the training time. If that skips steps
-anyway, it aims for 0.5 %, as long as snapshots stay at most 2 s apart.
+"auto" is the smallest number of steps between snapshots that keeps their cost under 1 % of the
+training time. If that skips steps anyway, it aims for 0.5 %, as long as snapshots stay at most 2 s
+apart.
 
-All ranks must take the same steps, because a step counts only if it is complete on all of them. So rank 0 decides, at fixed steps (see
-``network.agreement``). Ranks without a common store decide alone and use powers of two, so that their steps coincide.
+All ranks must take the same steps, because a step counts only if it is complete on all of them. So
+rank 0 decides, at fixed steps (see ``network.agreement``). Ranks without a common store decide
+alone and use powers of two, so that their steps coincide.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ STEPS_BETWEEN_DECISIONS = 64
 
 
 class SnapshotInterval:
-    """The snapshot interval ``every``, in steps. It is fixed if given, and otherwise adapts to the observed times (in seconds)."""
+    """The snapshot interval ``every``, in steps.
+
+    It is fixed if given, and otherwise adapts to the observed times (in seconds).
+    """
 
     def __init__(self, every: int | None, agreed: bool = True) -> None:
         self.every = every or 1
@@ -41,7 +46,10 @@ class SnapshotInterval:
         self._queued += 1
 
     def observe_backlog(self, seconds: float) -> None:
-        """Add the time that a device still needed to the steps since the last call. The host only saw how long it took to queue them."""
+        """Add the time that a device still needed to the steps since the last call.
+
+        The host only saw how long it took to queue them.
+        """
         queued = max(1, self._queued)  # one step may have two waits
         self.backlog_s = seconds / queued
         for i in range(1, min(queued, len(self._steps)) + 1):
@@ -58,7 +66,9 @@ class SnapshotInterval:
         return step % self.every == 0
 
     def decide(self) -> int:
-        """Return the smallest interval that is cheap enough, or the current one without observations."""
+        """Return the smallest interval that is cheap enough, or the current one without
+        observations.
+        """
         if not self.auto or not self._steps or not self._stalls:
             return self.every
         stall = median(self._stalls)
@@ -81,4 +91,6 @@ def smallest_interval(stall: float, allowed: float) -> int:
 
 def is_decision_step(step: int) -> bool:
     """Whether the interval is decided at this step: at 8, 16, 32, and then every 64 steps."""
-    return step % STEPS_BETWEEN_DECISIONS == 0 or (FIRST_DECISION_STEP <= step < STEPS_BETWEEN_DECISIONS and step & (step - 1) == 0)
+    return step % STEPS_BETWEEN_DECISIONS == 0 or (
+        FIRST_DECISION_STEP <= step < STEPS_BETWEEN_DECISIONS and step & (step - 1) == 0
+    )

@@ -1,8 +1,10 @@
 """Takes memory back from the copy holders on this machine, before a job does without it.
 
-    job: the bytes that it wants free -> holder: closes the connection, at once if it sees that much room, or else when its copy is gone
+    job: the bytes that it wants free
+    -> holder: closes the connection, at once if that many are free, or else when its copy is gone
 
-Holders listen on abstract sockets, which other Unix users and containers can reach, and which leave nothing behind.
+Holders listen on abstract sockets, which other Unix users and containers can reach, and which leave
+nothing behind.
 """
 
 from __future__ import annotations
@@ -27,7 +29,10 @@ _waits: list[tuple[float, float]] = []  # start and duration
 
 
 def reclaim_memory(shm: Path, wanted: float) -> int:
-    """Return ``free_bytes``. If these are fewer than ``wanted``, let copies give way first. Raises OSError."""
+    """Return ``free_bytes``.
+
+    If these are fewer than ``wanted``, let copies give way first. Raises OSError.
+    """
     free = free_bytes(shm)
     if free >= wanted:
         return free

@@ -1,9 +1,12 @@
-"""Sends a rank's own state to the next node after each snapshot, so that losing a node costs no step.
+"""Sends a rank's own state to the next node after each snapshot, so that losing a node costs no
+step.
 
-With data parallelism, other nodes already have the model and the optimizer. They lack only a few kilobytes: random generators, the data
-position and buffers. The rank sends these itself, because its agent would be too late for short steps.
+With data parallelism, other nodes already have the model and the optimizer. They lack only a few
+kilobytes: random generators, the data position and buffers. The rank sends these itself, because
+its agent would be too late for short steps.
 
-After the ``handshake``, the stream has each snapshot's header, own arrays and own description. ``workers.replication.inbox`` reads it.
+After the ``handshake``, the stream has each snapshot's header, own arrays and own description.
+``workers.replication.inbox`` reads it.
 """
 
 from __future__ import annotations
@@ -25,7 +28,10 @@ BACKLOG = 3  # the newest snapshots wait for the handshake, as many as the inbox
 
 
 class NeighborSender:
-    """The connection to the next node. If that node is slow or gone, it misses snapshots, and training continues."""
+    """The connection to the next node.
+
+    If that node is slow or gone, it misses snapshots, and training continues.
+    """
 
     def __init__(self, address: PeerAddress) -> None:
         self._address = address
@@ -42,14 +48,18 @@ class NeighborSender:
                 self._send_message(self._socket, message)
             elif time.monotonic() >= self._connect_at:
                 if not self._backlog:
-                    threading.Thread(target=self._connect, name="keepstep-neighbor", daemon=True).start()
+                    threading.Thread(
+                        target=self._connect, name="keepstep-neighbor", daemon=True
+                    ).start()
                 self._backlog.append(message)
 
     def _connect(self) -> None:
         """Do the handshake, which no step should wait for, and send the backlog."""
         address = self._address
         try:
-            connection = open_connection(address.host, address.port, address.token, RANK_GREETING, HANDSHAKE_S)
+            connection = open_connection(
+                address.host, address.port, address.token, RANK_GREETING, HANDSHAKE_S
+            )
         except OSError:
             with self._lock:
                 self._disconnect()

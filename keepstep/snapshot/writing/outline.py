@@ -1,7 +1,11 @@
-"""Remembers the structure of a state tree, so that the next tree with the same structure is read much faster. PURE.
+"""Remembers the structure of a state tree, so that the next tree with the same structure is read
+much faster.
 
-``TreeOutline.read`` returns None unless the known skeleton reproduces the tree exactly, with the same array types, shapes and layouts. It
-keeps only the structure of earlier trees, so replaced leaves are noticed.
+PURE.
+
+``TreeOutline.read`` returns None unless the known skeleton reproduces the tree exactly, with the
+same array types, shapes and layouts. It keeps only the structure of earlier trees, so replaced
+leaves are noticed.
 """
 
 from __future__ import annotations
@@ -41,7 +45,11 @@ def _forms(arrays: Sequence[Any]) -> Iterator[tuple[Any, Any, Any]]:
 
 
 def _build_reader(node: Any) -> _LeafReader:
-    """Return a function that collects the leaves below ``node`` and returns whether the structure matches. Leaf types are checked later."""
+    """Return a function that collects the leaves below ``node`` and returns whether the structure
+    matches.
+
+    Leaf types are checked later.
+    """
     if isinstance(node, list):
         return _build_sequence_reader(list, node)
     ((tag, body),) = node.items()
@@ -51,7 +59,11 @@ def _build_reader(node: Any) -> _LeafReader:
         return _read_scalar
     if tag != "t" and any(key == SHARDED for key, _ in body):
         return _build_shard_reader(dict(body))
-    return _build_sequence_reader(tuple, body) if tag == "t" else _build_mapping_reader(MAPPINGS[tag], body)
+    return (
+        _build_sequence_reader(tuple, body)
+        if tag == "t"
+        else _build_mapping_reader(MAPPINGS[tag], body)
+    )
 
 
 def _read_array(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
@@ -71,7 +83,12 @@ def _build_shard_reader(node: dict[str, Any]) -> _LeafReader:
     offsets = [offset for offset, _ in node["pieces"]]
 
     def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
-        if type(value) is not dict or len(value) != 3 or value.get(SHARDED) != shape or value["placements"] != placements:
+        if (
+            type(value) is not dict
+            or len(value) != 3
+            or value.get(SHARDED) != shape
+            or value["placements"] != placements
+        ):
             return False
         found = []
         for offset, piece in value["pieces"]:
@@ -102,7 +119,9 @@ def _build_mapping_reader(kind: Any, items: Sequence[tuple[Any, Any]]) -> _LeafR
     def read_packed(value: PackedArrays, arrays: list[Any]) -> bool:
         if known != [value.form]:
             found: list[Any] = []
-            if not read(value.unpack(), found, []) or list(map(id, found)) != list(map(id, value.arrays)):
+            if not read(value.unpack(), found, []) or list(map(id, found)) != list(
+                map(id, value.arrays)
+            ):
                 return False
             known[:] = [value.form]
         arrays.extend(value.arrays)
@@ -120,7 +139,9 @@ def _build_mapping_reader(kind: Any, items: Sequence[tuple[Any, Any]]) -> _LeafR
 
 
 def _combine_readers(readers: Sequence[_LeafReader]) -> _LeafReader:
-    """Return a function that reads one value per reader, with fast paths for containers that hold only arrays or only scalars."""
+    """Return a function that reads one value per reader, with fast paths for containers that hold
+    only arrays or only scalars.
+    """
 
     def only_arrays(values: Any, arrays: list[Any], scalars: list[Any]) -> bool:
         arrays.extend(values)
@@ -131,7 +152,9 @@ def _combine_readers(readers: Sequence[_LeafReader]) -> _LeafReader:
         return True
 
     def mixed(values: Any, arrays: list[Any], scalars: list[Any]) -> bool:
-        return all(reader(value, arrays, scalars) for reader, value in zip(readers, values, strict=True))
+        return all(
+            reader(value, arrays, scalars) for reader, value in zip(readers, values, strict=True)
+        )
 
     if all(reader is _read_array for reader in readers):
         return only_arrays

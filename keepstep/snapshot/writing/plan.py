@@ -8,7 +8,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.snapshot.formats.blocks import block_checksums
-from keepstep.snapshot.formats.layout import ALIGN, LARGE, SafetensorsLayout, partition_by_size, plan_layout, specs_to_json
+from keepstep.snapshot.formats.layout import (
+    ALIGN,
+    LARGE,
+    SafetensorsLayout,
+    partition_by_size,
+    plan_layout,
+    specs_to_json,
+)
 from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
 from keepstep.snapshot.writing.outline import TreeOutline
 from keepstep.state.tree import LeafSpec, describe_leaf, encode_scalars, flatten_tree
@@ -33,7 +40,9 @@ class SectionPlan:
     def read(self, tree: Any) -> tuple[list[Any], list[Any]] | None:
         """Return the (arrays, scalars) of ``tree``, or None if it needs another plan."""
         found = self.outline.read(tree)
-        if found is None or any(_identity(found[0][i]) != _identity(found[0][first]) for i, first in self.tied.items()):
+        if found is None or any(
+            _identity(found[0][i]) != _identity(found[0][first]) for i, first in self.tied.items()
+        ):
             return None
         return found
 
@@ -52,23 +61,46 @@ class SlotPlan:
         shared = self.shared.layout.size
         return shared + -shared % ALIGN, self.own.layout.size
 
-    def describe(self, shared_scalars: Sequence[Any], own_scalars: Sequence[Any]) -> tuple[bytes, bytes]:
-        """Return the descriptions of both parts. Until ``settle``, the own one lists all arrays that the copy may find frozen.
+    def describe(
+        self, shared_scalars: Sequence[Any], own_scalars: Sequence[Any]
+    ) -> tuple[bytes, bytes]:
+        """Return the descriptions of both parts.
 
-        It lists those of the shared part too: ranks learn them at different steps, and a shared part must be equal on all nodes."""
-        maybe = [path for part in (self.shared, self.own) for path in part.large if path not in part.frozen.changing]
-        return self.shared.describe(shared_scalars), self.own.describe(own_scalars)[:-1] + _encode_frozen_suffix(maybe)
+        Until ``settle``, the own one lists all arrays that the copy may find frozen. It lists those
+        of the shared part too: ranks learn them at different steps, and a shared part must be equal
+        on all nodes.
+        """
+        maybe = [
+            path
+            for part in (self.shared, self.own)
+            for path in part.large
+            if path not in part.frozen.changing
+        ]
+        return self.shared.describe(shared_scalars), self.own.describe(own_scalars)[
+            :-1
+        ] + _encode_frozen_suffix(maybe)
 
     def settle(self, own: bytes) -> bytes:
-        """Return the own description with the arrays that the copy has found frozen. Its length stays."""
-        found = [path for part in (self.shared, self.own) for path in part.large if path in part.frozen.paths]
+        """Return the own description with the arrays that the copy has found frozen.
+
+        Its length stays.
+        """
+        found = [
+            path
+            for part in (self.shared, self.own)
+            for path in part.large
+            if path in part.frozen.paths
+        ]
         return (own[: own.rindex(_FROZEN)] + _encode_frozen_suffix(found)).ljust(len(own))
 
 
 def plan_section(
     tree: Any, root: str, part: int, parts: int, frozen: FrozenArrayDetector
 ) -> tuple[SectionPlan, tuple[list[Any], list[Any]]]:
-    """Lay out a tree of which this rank writes one of ``parts`` parts. Return the layout, and its (arrays, scalars)."""
+    """Lay out a tree of which this rank writes one of ``parts`` parts.
+
+    Return the layout, and its (arrays, scalars).
+    """
     scalars: list[Any] = []
     skeleton, leaves = flatten_tree(tree, root, scalars)
     specs = [describe_leaf(path, leaf) for path, leaf in leaves]
@@ -80,19 +112,42 @@ def plan_section(
     text = f'{{"skeleton":{json.dumps(skeleton)},"leaves":{json.dumps(specs_to_json(specs))}'
     text += f',"tied":{json.dumps({specs[i].path: specs[first].path for i, first in tied.items()})}'
     large = tuple(s.path for s in chosen if s.size >= LARGE)
-    return SectionPlan(TreeOutline(skeleton, arrays), indices, chosen, plan_layout(chosen), text, tied, large, frozen), (arrays, scalars)
+    return SectionPlan(
+        TreeOutline(skeleton, arrays),
+        indices,
+        chosen,
+        plan_layout(chosen),
+        text,
+        tied,
+        large,
+        frozen,
+    ), (arrays, scalars)
 
 
 def _find_tied_arrays(specs: Sequence[LeafSpec], arrays: Sequence[Any]) -> dict[int, int]:
     firsts: dict[Hashable, int] = {}
-    found = {i: firsts.setdefault(_identity(arrays[i]), i) for i, spec in enumerate(specs) if spec.size and spec.kind != "scalar"}
+    found = {
+        i: firsts.setdefault(_identity(arrays[i]), i)
+        for i, spec in enumerate(specs)
+        if spec.size and spec.kind != "scalar"
+    }
     return {i: first for i, first in found.items() if first != i}
 
 
 def _identity(array: Any) -> Hashable:
-    """Return a value that two live arrays have in common only if they are the same view of the same memory."""
+    """Return a value that two live arrays have in common only if they are the same view of the same
+    memory.
+    """
     if hasattr(array, "data_ptr"):
-        return array.data_ptr() or id(array), array.device, array.dtype, array.shape, array.stride(), array.is_neg(), array.is_conj()
+        return (
+            array.data_ptr() or id(array),
+            array.device,
+            array.dtype,
+            array.shape,
+            array.stride(),
+            array.is_neg(),
+            array.is_conj(),
+        )
     return array.__array_interface__["data"][0], array.dtype, array.shape, array.strides
 
 

@@ -13,7 +13,17 @@ from typing import Any
 import xxhash
 
 from keepstep.protocol.node_files import open_owned_file
-from keepstep.snapshot.formats.slots import AT_PINNED, AT_STATE, COMPLETE, HEADER, NOTHING, PACKED_HEADER, WRITING, SlotHeader, read_header
+from keepstep.snapshot.formats.slots import (
+    AT_PINNED,
+    AT_STATE,
+    COMPLETE,
+    HEADER,
+    NOTHING,
+    PACKED_HEADER,
+    WRITING,
+    SlotHeader,
+    read_header,
+)
 from keepstep.snapshot.transfer.device_to_host import PageLock
 from keepstep.snapshot.transfer.host_copy import ArrayCopier
 from keepstep.snapshot.writing.plan import SlotPlan
@@ -44,7 +54,10 @@ class SlotFile:
         return self.exists and not os.access(self._name, os.F_OK)
 
     def recreate(self) -> None:
-        """Copy a removed slot into a new file. Give it up if it was never mapped, or if memory has no room for both. Raises OSError."""
+        """Copy a removed slot into a new file.
+
+        Give it up if it was never mapped, or if memory has no room for both. Raises OSError.
+        """
         old = self.memory
         size = self.capacity
         if old is None or free_bytes(self.path.parent) < size * MARGIN:
@@ -69,9 +82,10 @@ class SlotFile:
             self.header = read_header(self.path) or NOTHING
 
     def reserve(self, size: int, plan: SlotPlan, devices: set[Any]) -> bool:
-        """Map at least ``size`` bytes with the layout ``plan``, for copies from ``devices``. Return True if that took or locked memory.
+        """Map at least ``size`` bytes with the layout ``plan``, for copies from ``devices``.
 
-        Raises OSError if there is none."""
+        Return True if that took or locked memory. Raises OSError if there is none.
+        """
         cold = False
         if self.memory is None or self.capacity < size:
             cold = self._map(size)
@@ -83,8 +97,22 @@ class SlotFile:
             _WORD.pack_into(self.memory, AT_STATE, WRITING)
             shared, own = plan.sizes
             self._copiers = (
-                ArrayCopier(self.memory, HEADER, shared, plan.shared.specs, plan.shared.layout, plan.shared.frozen),
-                ArrayCopier(self.memory, HEADER + shared, own, plan.own.specs, plan.own.layout, plan.own.frozen),
+                ArrayCopier(
+                    self.memory,
+                    HEADER,
+                    shared,
+                    plan.shared.specs,
+                    plan.shared.layout,
+                    plan.shared.frozen,
+                ),
+                ArrayCopier(
+                    self.memory,
+                    HEADER + shared,
+                    own,
+                    plan.own.specs,
+                    plan.own.layout,
+                    plan.own.frozen,
+                ),
             )
             self._plan = plan
         return cold
@@ -111,7 +139,9 @@ class SlotFile:
             if self.capacity > before:
                 os.posix_fallocate(fd, 0, self.capacity)
             # Saves page faults.
-            self.memory = mmap.mmap(fd, self.capacity, mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
+            self.memory = mmap.mmap(
+                fd, self.capacity, mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)
+            )
         finally:
             os.close(fd)
         return self.capacity > before
@@ -133,7 +163,10 @@ class SlotFile:
         _put_header(self.memory, self.header)
 
     def fill(self, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes]) -> int:
-        """Copy and hash the arrays of both parts. Return the number of bytes that had to be written."""
+        """Copy and hash the arrays of both parts.
+
+        Return the number of bytes that had to be written.
+        """
         memory = self.memory
         header = self.header
         plan = self._plan
@@ -142,7 +175,9 @@ class SlotFile:
         blocks = [copier.copy(part) for copier, part in zip(self.copiers, arrays, strict=True)]
         sums = []
         places = header.shared_sections()[1], header.own_sections()[1]
-        for block_sums, text, place in zip(blocks, (texts[0], plan.settle(texts[1])), places, strict=True):
+        for block_sums, text, place in zip(
+            blocks, (texts[0], plan.settle(texts[1])), places, strict=True
+        ):
             memory[place] = block_sums + text
             sums.append(xxhash.xxh3_64_intdigest(memory[place]))
         self.header = replace(header, shared_xxh3=sums[0], own_xxh3=sums[1])

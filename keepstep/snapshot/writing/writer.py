@@ -1,9 +1,12 @@
-"""Writes snapshots: it copies the newest training state into shared memory, which outlives the process.
+"""Writes snapshots: it copies the newest training state into shared memory, which outlives the
+process.
 
-- A pinned slot is never overwritten, nor the newest complete one. For large states, ``slot_rule`` says which slots stay instead.
-  Only the final state of a stage outranks them: see ``force_free_slot``.
+- A pinned slot is never overwritten, nor the newest complete one. For large states, ``slot_rule``
+  says which slots stay instead. Only the final state of a stage outranks them: see
+  ``force_free_slot``.
 - A slot becomes COMPLETE only after its last byte.
-- The ranks of a node divide the shared arrays among themselves, so that their slots of one step together hold one copy.
+- The ranks of a node divide the shared arrays among themselves, so that their slots of one step
+  together hold one copy.
 - Memory is reserved before use, so that a full /dev/shm raises OSError instead of causing SIGBUS.
 """
 
@@ -51,7 +54,9 @@ HELD_WAIT_S = 120.0  # for a checkpoint or a round, if the last snapshot needs i
 
 @dataclass(frozen=True)
 class WriteResult:
-    """``cold`` means that memory had to be reserved or page-locked, so the duration is not typical."""
+    """``cold`` means that memory had to be reserved or page-locked, so the duration is
+    not typical.
+    """
 
     pinned: bool
     cold: bool
@@ -64,16 +69,23 @@ def _find_owner(folder: Path) -> int | None:
 
 
 class SnapshotWriter:
-    """Writes the snapshots of one rank. ``restored`` is the newest step from before this generation; newer snapshots are discarded."""
+    """Writes the snapshots of one rank.
 
-    def __init__(self, shm: Path, place: RankPosition, restored: int, neighbor: PeerAddress | None = None) -> None:
+    ``restored`` is the newest step from before this generation; newer snapshots are discarded.
+    """
+
+    def __init__(
+        self, shm: Path, place: RankPosition, restored: int, neighbor: PeerAddress | None = None
+    ) -> None:
         discard_newer(shm, [place.rank], restored)
         self._place = place
         self._neighbor = None if neighbor is None else NeighborSender(neighbor)
         self._slots = [SlotFile(slot_path(shm, place.rank, i)) for i in range(SLOTS)]
         self._third = ThirdSlotAllocator(self._slots)
         self._devices: set[Any] | None = None  # of the newest snapshot, if that was large
-        self._sequence = max((slot.header.sequence for slot in self._slots if slot.header.sound), default=0)
+        self._sequence = max(
+            (slot.header.sequence for slot in self._slots if slot.header.sound), default=0
+        )
         self._plan: SlotPlan | None = None
         self._frozen = FrozenArrayDetector(read_frozen_paths(shm, place.rank, restored))
         self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
@@ -90,7 +102,11 @@ class SnapshotWriter:
     def verdict(self) -> RoundVerdict | None:
         """Return what the agents' rounds have settled, or None if this rank takes part in none."""
         verdict = self._verdict = self._rounds.verdict() or self._verdict
-        if verdict is None and any(slot.header.large for slot in self._slots) and self._rounds.has_bell:
+        if (
+            verdict is None
+            and any(slot.header.large for slot in self._slots)
+            and self._rounds.has_bell
+        ):
             self._rounds.ring()
             return RoundVerdict()
         return verdict
@@ -100,7 +116,10 @@ class SnapshotWriter:
         return any(slot.is_removed for slot in self._slots)
 
     def recreate_slots(self) -> None:
-        """Bring back the slots that a cleaner has removed, with their steps and pins. Call it between snapshots."""
+        """Bring back the slots that a cleaner has removed, with their steps and pins.
+
+        Call it between snapshots.
+        """
         if not (self.has_removed_slots and self._await_folder()):
             return
         # The cleaner is still at work, so the next step tries again.
@@ -115,9 +134,14 @@ class SnapshotWriter:
             self._rounds.ring()
 
     def _await_folder(self) -> bool:
-        """Return whether our folder exists. Another user may have taken its name. Only the first call waits in vain."""
+        """Return whether our folder exists.
+
+        Another user may have taken its name. Only the first call waits in vain.
+        """
         deadline = time.monotonic() + self._folder_wait_s
-        while not (is_ours := _find_owner(self._shm) == self._owner) and time.monotonic() < deadline:
+        while (
+            not (is_ours := _find_owner(self._shm) == self._owner) and time.monotonic() < deadline
+        ):
             time.sleep(ROUND_POLL_S)
         self._folder_wait_s = FOLDER_WAIT_S if is_ours else 0.0
         return is_ours
@@ -127,22 +151,36 @@ class SnapshotWriter:
         return [slot.header.step for slot in self._slots if slot.header.complete]
 
     def agreed_step(self) -> int | None:
-        """Return the newest step of which this rank knows that all ranks have it, or 0. None without rounds."""
+        """Return the newest step of which this rank knows that all ranks have it, or 0.
+
+        None without rounds.
+        """
         verdict = self.verdict()
         if verdict is None:
             return None
-        return verdict.agreed if any(slot.header.complete and slot.header.step == verdict.agreed for slot in self._slots) else 0
+        return (
+            verdict.agreed
+            if any(
+                slot.header.complete and slot.header.step == verdict.agreed for slot in self._slots
+            )
+            else 0
+        )
 
     def accepts_snapshot(self, step: int, pin: bool, is_last: bool = False) -> bool:
         """Whether a snapshot of ``step`` is of use and has a slot.
 
-        A last snapshot, or a checkpoint's without room for a third slot, may wait until a round has compared the ranks' steps."""
+        A last snapshot, or a checkpoint's without room for a third slot, may wait until a round has
+        compared the ranks' steps.
+        """
         verdict = self.verdict()
         if verdict is None or self.limit < 2:
             return self._choose(pin) is not None
         self._newest()
         if not is_last and not (pin and not self._pinned()):
-            return slot_rule.wants_snapshot([slot.header for slot in self._slots], verdict, step) and self._choose(False) is not None
+            return (
+                slot_rule.wants_snapshot([slot.header for slot in self._slots], verdict, step)
+                and self._choose(False) is not None
+            )
         deadline = time.monotonic() + ROUND_WAIT_S
         while (slot := self._choose(pin)) is None and time.monotonic() < deadline:
             time.sleep(ROUND_POLL_S)
@@ -153,17 +191,33 @@ class SnapshotWriter:
         draft = self.draft(step, shared, own, pin)
         return None if draft is None else self.copy(draft)
 
-    def draft(self, step: int, shared: Any, own: Any, pin: bool, large: bool = False) -> SnapshotDraft | None:
-        """Lay out the state of ``step``, and choose its slot. ``shared`` is equal on all ranks, ``own`` belongs to this rank.
+    def draft(
+        self, step: int, shared: Any, own: Any, pin: bool, large: bool = False
+    ) -> SnapshotDraft | None:
+        """Lay out the state of ``step``, and choose its slot.
 
-        ``pin`` protects the slot until an agent unpins it, but has no effect while another slot is pinned. Returns None if no slot is free
-        (see ``limit``). Raises StateError for a value that cannot be saved, and OSError if shared memory is full.
+        ``shared`` is equal on all ranks, ``own`` belongs to this rank.
 
-        Until the draft is committed or given up, call only ``verdict``, ``copy`` and ``commit``."""
-        plan, (shared_arrays, shared_scalars), (own_arrays, own_scalars) = self._read_state(shared, own)
-        arrays = [shared_arrays[i] for i in plan.shared.indices] + [own_arrays[i] for i in plan.own.indices]
+        ``pin`` protects the slot until an agent unpins it, but has no effect while another slot is
+        pinned. Returns None if no slot is free (see ``limit``). Raises StateError for a value that
+        cannot be saved, and OSError if shared memory is full.
+
+        Until the draft is committed or given up, call only ``verdict``, ``copy`` and ``commit``.
+        """
+        plan, (shared_arrays, shared_scalars), (own_arrays, own_scalars) = self._read_state(
+            shared, own
+        )
+        arrays = [shared_arrays[i] for i in plan.shared.indices] + [
+            own_arrays[i] for i in plan.own.indices
+        ]
         texts = plan.describe(shared_scalars, own_scalars)
-        sizes = (*plan.sizes, *(checksums_size(image) + len(text) for image, text in zip(plan.sizes, texts, strict=True)))
+        sizes = (
+            *plan.sizes,
+            *(
+                checksums_size(image) + len(text)
+                for image, text in zip(plan.sizes, texts, strict=True)
+            ),
+        )
         needed = padded_size(HEADER + sum(sizes))
         if needed - SPARE > self.size:
             self._admit(needed)
@@ -175,15 +229,29 @@ class SnapshotWriter:
             return None
         self._sequence += 1
         pin = pin and not self._pinned()
-        counts = (self._place.rank, self._place.world_size, step, self._place.generation, self._sequence)
+        counts = (
+            self._place.rank,
+            self._place.world_size,
+            step,
+            self._place.generation,
+            self._sequence,
+        )
         header = SlotHeader(COMPLETE, pin, *counts, sizes[0], sizes[1], sizes[2], sizes[3], 0, 0)
-        large = large or (self._neighbor is not None and header.own_bytes > MAX_BYTES) or self.verdict() is not None
+        large = (
+            large
+            or (self._neighbor is not None and header.own_bytes > MAX_BYTES)
+            or self.verdict() is not None
+        )
         return SnapshotDraft(slot, replace(header, large=large), plan, arrays, texts)
 
     def copy(self, draft: SnapshotDraft) -> WriteResult:
         """Copy a draft now, and commit it. Raises OSError if shared memory is full."""
         draft.open()
-        draft.fill(copy_to_host(draft.parts(draft.arrays), draft.devices, draft.slot.is_locked) if draft.devices else draft.arrays)
+        draft.fill(
+            copy_to_host(draft.parts(draft.arrays), draft.devices, draft.slot.is_locked)
+            if draft.devices
+            else draft.arrays
+        )
         self.commit(draft)
         return WriteResult(draft.header.pinned, draft.cold)
 
@@ -204,7 +272,10 @@ class SnapshotWriter:
         newest = self._newest()
         # However full memory gets, it can reuse that.
         has_one = newest is not None and padded_size(newest.header.end) >= size - SPARE
-        self.limit = min(self.limit, max(has_one, count_fitting_slots(self._shm, size, self._place.local_world_size)))
+        self.limit = min(
+            self.limit,
+            max(has_one, count_fitting_slots(self._shm, size, self._place.local_world_size)),
+        )
         made = [s for s in self._slots if s.exists]
         for slot in self._spare()[: max(0, len(made) - max(1, self.limit))]:
             slot.drop()
@@ -213,15 +284,25 @@ class SnapshotWriter:
         """Return the existing slots that may be overwritten, best first."""
         newest = self._newest()
         if self.limit > 1 and (verdict := self.verdict()) is not None:
-            return [self._slots[i] for i in slot_rule.list_free_slots([slot.header for slot in self._slots], verdict)]
+            return [
+                self._slots[i]
+                for i in slot_rule.list_free_slots([slot.header for slot in self._slots], verdict)
+            ]
         return self._unheld(newest)
 
     def _unheld(self, newest: SlotFile | None) -> list[SlotFile]:
-        usable = [s for s in self._slots if s.exists and s is not newest and not (s.header.complete and s.header.pinned)]
+        usable = [
+            s
+            for s in self._slots
+            if s.exists and s is not newest and not (s.header.complete and s.header.pinned)
+        ]
         return sorted(usable, key=lambda s: (s.header.complete, s.header.sequence))
 
     def tend(self, pin_is_near: bool) -> None:
-        """Give a large state a third slot from shortly before a checkpoint until that is written. Call it between snapshots."""
+        """Give a large state a third slot from shortly before a checkpoint until that is written.
+
+        Call it between snapshots.
+        """
         if self._devices is None or self._plan is None or self.limit < 2 or self._third.is_busy:
             return
         self._newest()
@@ -258,33 +339,51 @@ class SnapshotWriter:
             self.await_unpin(held_step, HELD_WAIT_S)
 
     def force_free_slot(self) -> None:
-        """Wait for a free slot. If none comes, give up the newest unpinned snapshot, or else the oldest pinned one."""
+        """Wait for a free slot.
+
+        If none comes, give up the newest unpinned snapshot, or else the oldest pinned one.
+        """
         deadline = time.monotonic() + HELD_WAIT_S
         while self._choose(pin=True) is None and time.monotonic() < deadline:
             time.sleep(ROUND_POLL_S)
         held = [slot.header for slot in self._slots if slot.header.complete]
         if held and self._choose(pin=True) is None:
             unpinned = [header.step for header in held if not header.pinned]
-            invalidate_snapshot(self._shm, self._place.rank, max(unpinned, default=min(header.step for header in held)))
+            invalidate_snapshot(
+                self._shm,
+                self._place.rank,
+                max(unpinned, default=min(header.step for header in held)),
+            )
 
     def await_unpin(self, step: int, limit_s: float = UNPIN_WAIT_S) -> None:
         """Wait while ``step`` is the only pinned one."""
         deadline = time.monotonic() + limit_s
         while self._newest() and time.monotonic() < deadline:
-            if [slot.header.step for slot in self._slots if slot.header.complete and slot.header.pinned] != [step]:
+            if [
+                slot.header.step
+                for slot in self._slots
+                if slot.header.complete and slot.header.pinned
+            ] != [step]:
                 return
             time.sleep(ROUND_POLL_S)
 
     def _newest(self) -> SlotFile | None:
         for slot in self._slots:
             slot.refresh()
-        return max((s for s in self._slots if s.header.complete), key=lambda s: s.header.sequence, default=None)
+        return max(
+            (s for s in self._slots if s.header.complete),
+            key=lambda s: s.header.sequence,
+            default=None,
+        )
 
     def _pinned(self) -> bool:
         return any(s.header.complete and s.header.pinned for s in self._slots)
 
     def _choose(self, pin: bool) -> SlotFile | None:
-        """Return the slot to overwrite. Only a checkpoint waits for a third slot that is being created."""
+        """Return the slot to overwrite.
+
+        Only a checkpoint waits for a third slot that is being created.
+        """
         is_busy = self._third.is_busy
         slot = self._best(pin)
         if not is_busy or slot is None or slot.exists:
@@ -295,12 +394,17 @@ class SnapshotWriter:
         return self._best(pin)
 
     def _best(self, pin: bool) -> SlotFile | None:
-        """Existing slots have warm memory, so a third one is created only for a pin. If only one fits, it is used for checkpoints."""
+        """Existing slots have warm memory, so a third one is created only for a pin.
+
+        If only one fits, it is used for checkpoints.
+        """
         if self.limit == 0:
             return None
         newest = self._newest()
         if self.limit > 1 and (verdict := self.verdict()) is not None:
-            index = slot_rule.choose_slot([slot.header for slot in self._slots], verdict, self.limit, urgent=pin)
+            index = slot_rule.choose_slot(
+                [slot.header for slot in self._slots], verdict, self.limit, urgent=pin
+            )
             return None if index is None else self._slots[index]
         usable = self._unheld(newest)
         if usable:
@@ -310,15 +414,21 @@ class SnapshotWriter:
             return missing[0]
         return newest if self.limit == 1 and pin and not self._pinned() else None
 
-    def _read_state(self, shared: Any, own: Any) -> tuple[SlotPlan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
-        """Return (layout, (arrays, scalars) of the shared part, (arrays, scalars) of the own part)."""
+    def _read_state(
+        self, shared: Any, own: Any
+    ) -> tuple[SlotPlan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
+        """Return (layout, (arrays, scalars) of the shared part, (arrays, scalars) of the
+        own part).
+        """
         if self._plan is not None:
             known = self._plan.shared.read(shared)
             mine = self._plan.own.read(own)
             if known is not None and mine is not None:
                 return self._plan, known, mine
         place = self._place
-        shared_part, known = plan_section(shared, "shared", place.local_rank, place.local_world_size, self._frozen)
+        shared_part, known = plan_section(
+            shared, "shared", place.local_rank, place.local_world_size, self._frozen
+        )
         own_part, mine = plan_section(own, "own", 0, 1, self._frozen)
         self._plan = SlotPlan(shared_part, own_part)
         self.shape_changes += 1
@@ -326,7 +436,10 @@ class SnapshotWriter:
 
 
 class ThirdSlotAllocator:
-    """Replaces items of ``slots``. While it ``is_busy`` with one, that one does not exist, and must not be used."""
+    """Replaces items of ``slots``.
+
+    While it ``is_busy`` with one, that one does not exist, and must not be used.
+    """
 
     def __init__(self, slots: list[SlotFile]) -> None:
         self._slots = slots

@@ -1,4 +1,7 @@
-"""Opaque cursors for paged lists. A cursor holds the key of a page's last row, so new rows never shift the next page. PURE."""
+"""Opaque cursors for paged lists.
+
+A cursor holds the key of a page's last row, so new rows never shift the next page. PURE.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,18 @@ CursorKey = tuple[int | float | str, ...]
 
 def encode_cursor(kind: str, key: CursorKey) -> str:
     """Return a cursor that continues the list ``kind`` after ``key``."""
-    return base64.urlsafe_b64encode(json.dumps([kind, *key], separators=(",", ":")).encode()).decode().rstrip("=")
+    return (
+        base64.urlsafe_b64encode(json.dumps([kind, *key], separators=(",", ":")).encode())
+        .decode()
+        .rstrip("=")
+    )
 
 
 def decode_cursor(kind: str, cursor: str, shape: tuple[type, ...]) -> CursorKey:
     """Return the key in ``cursor``.
 
-    Raises BadCursor unless ``encode_cursor`` made it for the list ``kind`` with a key of types ``shape``.
+    Raises BadCursor unless ``encode_cursor`` made it for the list ``kind`` with a key of types
+    ``shape``.
     """
     try:
         padded = cursor.encode("ascii") + b"=" * (-len(cursor) % 4)
@@ -28,7 +36,10 @@ def decode_cursor(kind: str, cursor: str, shape: tuple[type, ...]) -> CursorKey:
         made_for = None
         key = []
     if made_for != kind or tuple(map(type, key)) != shape or not all(map(_is_storable, key)):
-        raise BadCursorError(f"not valid for the list of {kind}; send next_cursor from the previous page unchanged, or leave it out")
+        raise BadCursorError(
+            f"not valid for the list of {kind}; "
+            "send next_cursor from the previous page unchanged, or leave it out"
+        )
     return tuple(key)
 
 

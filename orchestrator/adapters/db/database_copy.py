@@ -1,4 +1,7 @@
-"""Copies a whole database, between SQLite and PostgreSQL in any direction. A backup is such a copy in a SQLite file."""
+"""Copies a whole database, between SQLite and PostgreSQL in any direction.
+
+A backup is such a copy in a SQLite file.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,18 @@ from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import quote
 
-from sqlalchemy import URL, Connection, Engine, MetaData, Table, create_engine, delete, insert, select, text
+from sqlalchemy import (
+    URL,
+    Connection,
+    Engine,
+    MetaData,
+    Table,
+    create_engine,
+    delete,
+    insert,
+    select,
+    text,
+)
 
 from orchestrator.adapters.db import schema
 from orchestrator.adapters.db.engine import disable_timeouts, read_transaction, write_transaction
@@ -16,10 +30,11 @@ BATCH = 1000  # rows in memory
 
 
 def copy_database(source: Engine, target: Engine) -> int:
-    """Copy one moment of ``source``, which may be in use, into ``target``: all or nothing. Return the number of rows.
+    """Copy one moment of ``source``, which may be in use, into ``target``: all or nothing.
 
-    The copy has the schema of the source, even if that is an older one. Raises WrongSchema, also if ``target`` has tables of KeepStep;
-    Unavailable."""
+    Return the number of rows. The copy has the schema of the source, even if that is an older one.
+    Raises WrongSchema, also if ``target`` has tables of KeepStep; Unavailable.
+    """
     with read_transaction(source) as reader, write_transaction(target) as writer:
         if reader.dialect.name == "postgresql":
             reader.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
@@ -28,14 +43,19 @@ def copy_database(source: Engine, target: Engine) -> int:
         # Only the migrations know the tables of an older schema. A SQLite file holds nothing but
         # ours.
         tables = MetaData()
-        tables.reflect(writer if writer.dialect.name == "sqlite" else reader, only=lambda name, _: name != "alembic_version")
+        tables.reflect(
+            writer if writer.dialect.name == "sqlite" else reader,
+            only=lambda name, _: name != "alembic_version",
+        )
         return sum(_copy_table(table, reader, writer) for table in tables.sorted_tables)
 
 
 def _copy_table(table: Table, reader: Connection, writer: Connection) -> int:
     writer.execute(delete(table))  # a migration may have added rows
     count = 0
-    for rows in reader.execute(select(table).execution_options(yield_per=BATCH)).mappings().partitions():
+    for rows in (
+        reader.execute(select(table).execution_options(yield_per=BATCH)).mappings().partitions()
+    ):
         writer.execute(insert(table), [dict(row) for row in rows])
         count += len(rows)
     if table.autoincrement_column is not None and (last := _last_id(reader, table)):
@@ -44,11 +64,17 @@ def _copy_table(table: Table, reader: Connection, writer: Connection) -> int:
 
 
 def _last_id(connection: Connection, table: Table) -> int | None:
-    """Return the highest id that the table ever gave out. Readers remember ids, so those of deleted rows must not come back."""
+    """Return the highest id that the table ever gave out.
+
+    Readers remember ids, so those of deleted rows must not come back.
+    """
     if connection.dialect.name == "postgresql":
         query = "SELECT pg_sequence_last_value(pg_get_serial_sequence(:name, 'id')::regclass)"
     else:
-        query = f"SELECT coalesce((SELECT seq FROM sqlite_sequence WHERE name = :name), max(id)) FROM {table.name}"
+        query = (
+            "SELECT coalesce((SELECT seq FROM sqlite_sequence WHERE name = :name), "
+            f"max(id)) FROM {table.name}"
+        )
     last: int | None = connection.execute(text(query), {"name": table.name}).scalar()
     return last
 
@@ -57,7 +83,10 @@ def _set_last_id(connection: Connection, table: Table, last: int) -> None:
     if connection.dialect.name == "postgresql":
         statements = ["SELECT setval(pg_get_serial_sequence(:name, 'id'), :last)"]
     else:
-        statements = ["DELETE FROM sqlite_sequence WHERE name = :name", "INSERT INTO sqlite_sequence VALUES (:name, :last)"]
+        statements = [
+            "DELETE FROM sqlite_sequence WHERE name = :name",
+            "INSERT INTO sqlite_sequence VALUES (:name, :last)",
+        ]
     for statement in statements:
         connection.execute(text(statement), {"name": table.name, "last": last})
 
@@ -65,7 +94,11 @@ def _set_last_id(connection: Connection, table: Table, last: int) -> None:
 @contextmanager
 def backup_file(path: Path, mode: str) -> Iterator[Engine]:
     """Open a backup as one plain file, without a write-ahead log. ``mode``: "ro" or "rw"."""
-    engine = create_engine(URL.create("sqlite", database=f"file:{quote(bytes(path))}", query={"mode": mode, "uri": "true"}))
+    engine = create_engine(
+        URL.create(
+            "sqlite", database=f"file:{quote(bytes(path))}", query={"mode": mode, "uri": "true"}
+        )
+    )
     try:
         yield engine
     finally:

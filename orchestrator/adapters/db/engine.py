@@ -1,7 +1,9 @@
 """Connections to SQLite and PostgreSQL that behave the same.
 
-- Waiting for a lock or a dead server ends within ``WAIT_S`` seconds, waiting for a frozen server within half a minute.
-- Only ``open_engine`` creates a SQLite file. If the file disappears later, transactions fail instead of using a new, empty database.
+- Waiting for a lock or a dead server ends within ``WAIT_S`` seconds, waiting for a frozen server
+  within half a minute.
+- Only ``open_engine`` creates a SQLite file. If the file disappears later, transactions fail
+  instead of using a new, empty database.
 """
 
 from __future__ import annotations
@@ -44,26 +46,46 @@ _WRITE = "keepstep_write"
 FAILURES: Counter[str] = Counter()  # failed transactions since this process started
 # Our transactions never pause between statements. One that is idle for seconds belongs to a
 # suspended server and blocks all others.
-_POSTGRES_OPTIONS = f"-c lock_timeout={WAIT_S}s -c statement_timeout=15s -c idle_in_transaction_session_timeout=3s"
-_POSTGRES_SOCKET = {"connect_timeout": 5, "keepalives_idle": 5, "keepalives_interval": 2, "keepalives_count": 3, "tcp_user_timeout": 10_000}
+_POSTGRES_OPTIONS = (
+    f"-c lock_timeout={WAIT_S}s -c statement_timeout=15s -c idle_in_transaction_session_timeout=3s"
+)
+_POSTGRES_SOCKET = {
+    "connect_timeout": 5,
+    "keepalives_idle": 5,
+    "keepalives_interval": 2,
+    "keepalives_count": 3,
+    "tcp_user_timeout": 10_000,
+}
 
 
 def open_engine(url: str | URL) -> Engine:
-    """Return an engine for ``sqlite:///path`` or ``postgresql://...``. Creates a missing SQLite file. Raises ValueError for other URLs."""
+    """Return an engine for ``sqlite:///path`` or ``postgresql://...``.
+
+    Creates a missing SQLite file. Raises ValueError for other URLs.
+    """
     try:
         parsed = make_url(url)
     except Exception as error:
-        raise ValueError("database_url: not a database URL; expected sqlite:////path/to/file.db or postgresql://user@host/name") from error
+        raise ValueError(
+            "database_url: not a database URL; "
+            "expected sqlite:////path/to/file.db or postgresql://user@host/name"
+        ) from error
     backend = parsed.get_backend_name()
     if backend == "sqlite":
         return _sqlite(parsed)
     if backend == "postgresql":
         return _postgresql(parsed)
-    raise ValueError(f"database_url: {backend} is not supported; use sqlite:////path/to/file.db or postgresql://user@host/name")
+    raise ValueError(
+        f"database_url: {backend} is not supported; "
+        "use sqlite:////path/to/file.db or postgresql://user@host/name"
+    )
 
 
 def sqlite_path(url: str | URL) -> Path | None:
-    """Return the file of a SQLite database. None for other databases, for one in memory, and for what ``open_engine`` refuses."""
+    """Return the file of a SQLite database.
+
+    None for other databases, for one in memory, and for what ``open_engine`` refuses.
+    """
     try:
         parsed = make_url(url)
     except (ArgumentError, ValueError):
@@ -76,13 +98,21 @@ def sqlite_path(url: str | URL) -> Path | None:
 @contextmanager
 def write_transaction(engine: Engine) -> Iterator[Connection]:
     """Open a transaction that writes. Raises Unavailable when the database does not respond."""
-    with _count_outages(), _write_turn(engine), engine.connect().execution_options(**{_WRITE: True}) as connection, connection.begin():
+    with (
+        _count_outages(),
+        _write_turn(engine),
+        engine.connect().execution_options(**{_WRITE: True}) as connection,
+        connection.begin(),
+    ):
         yield connection
 
 
 @contextmanager
 def _write_turn(engine: Engine) -> Iterator[None]:
-    """Queue the writers of SQLite, which allows one at a time. A lock wakes them faster than SQLite and leaves connections to readers."""
+    """Queue the writers of SQLite, which allows one at a time.
+
+    A lock wakes them faster than SQLite and leaves connections to readers.
+    """
     lock = _write_locks.get(engine)
     if lock is None:
         yield
@@ -104,7 +134,9 @@ def read_transaction(engine: Engine) -> Iterator[Connection]:
 
 @contextmanager
 def snapshot_transaction(engine: Engine) -> Iterator[Connection]:
-    """Like ``read_transaction``, but all statements see the same moment, as they always do in SQLite."""
+    """Like ``read_transaction``, but all statements see the same moment, as they always do in
+    SQLite.
+    """
     with _count_outages(), engine.connect() as connection:
         if engine.dialect.name == "postgresql":
             connection.execution_options(isolation_level="REPEATABLE READ")
@@ -114,7 +146,10 @@ def snapshot_transaction(engine: Engine) -> Iterator[Connection]:
 
 @contextmanager
 def _count_outages() -> Iterator[None]:
-    """Raise Unavailable, and count it, when the database itself fails. Errors in a statement pass unchanged."""
+    """Raise Unavailable, and count it, when the database itself fails.
+
+    Errors in a statement pass unchanged.
+    """
     try:
         with _translate_errors():
             yield
@@ -128,7 +163,9 @@ def _translate_errors() -> Iterator[None]:
     try:
         yield
     except TimeoutError as error:
-        raise Unavailable(f"database: no connection became free within {WAIT_S} s{_MEANWHILE}") from error
+        raise Unavailable(
+            f"database: no connection became free within {WAIT_S} s{_MEANWHILE}"
+        ) from error
     except DBAPIError as error:
         if _lacks_table(error):
             raise Unavailable(_one_line(error, "; run `keepstep db upgrade`")) from error
@@ -138,7 +175,10 @@ def _translate_errors() -> Iterator[None]:
 
 
 def _lacks_table(error: DBAPIError) -> bool:
-    return "no such table" in str(error.orig) or getattr(error.orig, "sqlstate", None) == _UNDEFINED_TABLE
+    return (
+        "no such table" in str(error.orig)
+        or getattr(error.orig, "sqlstate", None) == _UNDEFINED_TABLE
+    )
 
 
 def _is_outage(error: DBAPIError) -> bool:
@@ -161,8 +201,16 @@ def _sqlite(url: URL) -> Engine:
     else:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         path.touch(mode=0o600)
-        existing = url.set(database=f"file:{quote(bytes(path))}", query={"mode": "rw", "uri": "true"})
-        engine = create_engine(existing, connect_args={"timeout": WAIT_S}, pool_size=8, max_overflow=0, pool_timeout=WAIT_S)
+        existing = url.set(
+            database=f"file:{quote(bytes(path))}", query={"mode": "rw", "uri": "true"}
+        )
+        engine = create_engine(
+            existing,
+            connect_args={"timeout": WAIT_S},
+            pool_size=8,
+            max_overflow=0,
+            pool_timeout=WAIT_S,
+        )
     _write_locks[engine] = threading.Lock()
     event.listen(engine, "connect", _set_up_sqlite)
     event.listen(engine, "begin", _begin_sqlite)
@@ -182,16 +230,29 @@ def _set_up_sqlite(connection: Any, _record: Any) -> None:
 def _begin_sqlite(connection: Connection) -> None:
     # Writers lock at the start. A reader that becomes a writer would fail at once instead of
     # waiting.
-    connection.exec_driver_sql("BEGIN IMMEDIATE" if connection.get_execution_options().get(_WRITE) else "BEGIN")
+    connection.exec_driver_sql(
+        "BEGIN IMMEDIATE" if connection.get_execution_options().get(_WRITE) else "BEGIN"
+    )
 
 
 def _postgresql(url: URL) -> Engine:
     if url.drivername == "postgresql":
         url = url.set(drivername="postgresql+psycopg")
-    wanted: dict[str, str | int] = {"options": _POSTGRES_OPTIONS, "application_name": "keepstep", **_POSTGRES_SOCKET}
+    wanted: dict[str, str | int] = {
+        "options": _POSTGRES_OPTIONS,
+        "application_name": "keepstep",
+        **_POSTGRES_SOCKET,
+    }
     # Settings in the URL win.
     arguments = {name: value for name, value in wanted.items() if name not in url.query}
-    engine = create_engine(url, connect_args=arguments, pool_pre_ping=True, pool_size=8, max_overflow=8, pool_timeout=WAIT_S)
+    engine = create_engine(
+        url,
+        connect_args=arguments,
+        pool_pre_ping=True,
+        pool_size=8,
+        max_overflow=8,
+        pool_timeout=WAIT_S,
+    )
     event.listen(engine, "do_connect", _connect_postgresql)
     return engine
 
@@ -203,7 +264,9 @@ def _connect_postgresql(_dialect: Any, _record: Any, positional: Any, named: Any
 
 
 def disable_timeouts(connection: Connection) -> None:
-    """Let the statements of one PostgreSQL transaction take as long as they need, and let us compute between them."""
+    """Let the statements of one PostgreSQL transaction take as long as they need, and let us
+    compute between them.
+    """
     connection.execute(text("SET LOCAL statement_timeout = 0"))
     connection.execute(text("SET LOCAL idle_in_transaction_session_timeout = '5min'"))
     driver: Any = connection.connection.driver_connection

@@ -17,7 +17,12 @@ T = TypeVar("T")
 
 def select_without(table: Table, **empty: str) -> Select[Any]:
     """Select whole rows, but with ``empty`` values in place of these large columns."""
-    return select(*(literal(empty[column.name]).label(column.name) if column.name in empty else column for column in table.columns))
+    return select(
+        *(
+            literal(empty[column.name]).label(column.name) if column.name in empty else column
+            for column in table.columns
+        )
+    )
 
 
 def name_columns(table: Table, columns: Sequence[Any]) -> dict[str, Any]:
@@ -25,7 +30,10 @@ def name_columns(table: Table, columns: Sequence[Any]) -> dict[str, Any]:
 
 
 def decode_readable_rows(cls: type[T], table: Table, found: Sequence[Sequence[Any]]) -> list[T]:
-    """Return the readable rows. Unreadable ones are logged and skipped, so that the rest of a list stays visible."""
+    """Return the readable rows.
+
+    Unreadable ones are logged and skipped, so that the rest of a list stays visible.
+    """
     items = []
     for columns in found:
         try:

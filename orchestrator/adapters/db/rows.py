@@ -1,6 +1,7 @@
 """Converts dataclasses to rows and back: ``value(cls, table, row(table, x)) == x``.
 
-Characters that a database rejects (NUL, lone surrogates) are stored as escapes, so a rank's raw output never makes a write fail.
+Characters that a database rejects (NUL, lone surrogates) are stored as escapes, so a rank's raw
+output never makes a write fail.
 """
 
 from __future__ import annotations
@@ -24,16 +25,28 @@ from workers.contract.messages import Incident, RankReport
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
-_ADAPTERS: dict[type, TypeAdapter[Any]] = {cls: TypeAdapter(cls) for cls in (Job, Attempt, JobEvent, Incident, TrackedCheckpoint)}
+_ADAPTERS: dict[type, TypeAdapter[Any]] = {
+    cls: TypeAdapter(cls) for cls in (Job, Attempt, JobEvent, Incident, TrackedCheckpoint)
+}
 _RANKS = TypeAdapter(tuple[RankReport, ...])
 MANY_RANKS = 250_000  # characters; about 256 ranks
 # Release 0.2 stored these columns as a job reported them. Their empty values stand in for
 # unreadable ones.
-_REPORTED = {"metrics": "{}", "failures": "[]", "open_incidents": "[]", "saving": "null", "pace": "{}", "ranks": "[]"}
+_REPORTED = {
+    "metrics": "{}",
+    "failures": "[]",
+    "open_incidents": "[]",
+    "saving": "null",
+    "pace": "{}",
+    "ranks": "[]",
+}
 
 
 def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[str, Any]:
-    """Return the columns of ``value``, or only those in ``names``. An ``id`` of None is left out, so that the database assigns one."""
+    """Return the columns of ``value``, or only those in ``names``.
+
+    An ``id`` of None is left out, so that the database assigns one.
+    """
     columns = _columns(table)
     wanted = columns if names is None else names
     items = ((name, columns[name], getattr(value, name)) for name in wanted if hasattr(value, name))
@@ -45,7 +58,10 @@ def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -
 
 
 def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
-    """Return the ``cls`` that is stored in ``columns``. Raises Unreadable if they do not fit, unless a job's report is to blame."""
+    """Return the ``cls`` that is stored in ``columns``.
+
+    Raises Unreadable if they do not fit, unless a job's report is to blame.
+    """
     try:
         return _parse_row(cls, table, columns)
     except UnreadableRecordError as error:
@@ -62,7 +78,11 @@ def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
 
 @lru_cache(maxsize=1000)
 def _warn_once(job_id: str, column: str) -> None:
-    _log.warning("the job has reported invalid %s, so KeepStep leaves them out", column, extra={"job": job_id})
+    _log.warning(
+        "the job has reported invalid %s, so KeepStep leaves them out",
+        column,
+        extra={"job": job_id},
+    )
 
 
 def require_readable(cls: type, table: Table, records: Iterable[Any]) -> list[dict[str, Any]]:
@@ -77,14 +97,19 @@ def _parse_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
     try:
         loaded: T = _ADAPTERS[cls].validate_python(decode_columns(table, columns))
     except ValueError as error:
-        raise UnreadableRecordError(columns["id" if cls is Job else "job_id"], table.name) from error
+        raise UnreadableRecordError(
+            columns["id" if cls is Job else "job_id"], table.name
+        ) from error
     return loaded
 
 
 def decode_columns(table: Table, columns: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``columns`` with their JSON parsed. Raises ValueError."""
     json_text = _columns(table)
-    return {name: _decode_json(name, item) if json_text[name] else item for name, item in columns.items()}
+    return {
+        name: _decode_json(name, item) if json_text[name] else item
+        for name, item in columns.items()
+    }
 
 
 @cache

@@ -1,6 +1,7 @@
 """Upgrades and checks the database schema.
 
-An upgrade is one transaction under a lock. Servers that start together upgrade once, and a crash leaves the old schema intact.
+An upgrade is one transaction under a lock. Servers that start together upgrade once, and a crash
+leaves the old schema intact.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ def list_pending_revisions(engine: Engine) -> list[str]:
 
 
 def upgrade_schema(engine: Engine) -> str | None:
-    """Run the missing revisions. Return the new revision, or None if there was nothing to do. Raises SchemaTooNew, Unavailable."""
+    """Run the missing revisions.
+
+    Return the new revision, or None if there was nothing to do. Raises SchemaTooNew, Unavailable.
+    """
     head = _scripts().get_current_head()
     with write_transaction(engine) as connection:
         _lock(connection)
@@ -59,12 +63,17 @@ def read_revision(connection: Connection) -> str:
     """Return the revision of a database that has tables. Raises SchemaTooNew, SchemaTooOld."""
     current = _known_revision(connection)
     if current is None:
-        raise SchemaTooOldError("database: it has no tables of KeepStep; check --state-dir and KEEPSTEP_DATABASE_URL")
+        raise SchemaTooOldError(
+            "database: it has no tables of KeepStep; check --state-dir and KEEPSTEP_DATABASE_URL"
+        )
     return current
 
 
 def create_schema(connection: Connection, wanted: str) -> None:
-    """Create the tables of the revision ``wanted``. Raises WrongSchema if the database already has some."""
+    """Create the tables of the revision ``wanted``.
+
+    Raises WrongSchema if the database already has some.
+    """
     _lock(connection)
     if {"alembic_version", *METADATA.tables} & set(inspect(connection).get_table_names()):
         raise SchemaMismatchError(
@@ -81,51 +90,74 @@ def _lock(connection: Connection) -> None:
 
 
 def require_current(engine: Engine) -> None:
-    """Check that this version can use the schema. Raises SchemaTooNew, SchemaTooOld, Unavailable."""
+    """Check that this version can use the schema.
+
+    Raises SchemaTooNew, SchemaTooOld, Unavailable.
+    """
     head = _scripts().get_current_head()
     with read_transaction(engine) as connection:
         current = _known_revision(connection)
     if current != head:
         found = "it has no tables yet" if current is None else f"its schema is {current}"
-        raise SchemaTooOldError(f"database: {found}, but this version needs {head}; run `keepstep db upgrade`")
+        raise SchemaTooOldError(
+            f"database: {found}, but this version needs {head}; run `keepstep db upgrade`"
+        )
 
 
 def require_columns(engine: Engine) -> None:
-    """Check that no column or trigger is missing, which would otherwise show only at its first use. Raises SchemaTooOld, Unavailable."""
+    """Check that no column or trigger is missing, which would otherwise show only at its first use.
+
+    Raises SchemaTooOld, Unavailable.
+    """
     with read_transaction(engine) as connection:
         tables = inspect(connection).get_multi_columns(filter_names=list(METADATA.tables))
         triggers = _find_missing_triggers(connection)
-    found = {f"{table}.{column['name']}" for (_, table), columns in tables.items() for column in columns}
-    columns = sorted({str(column) for table in METADATA.tables.values() for column in table.columns} - found)
+    found = {
+        f"{table}.{column['name']}" for (_, table), columns in tables.items() for column in columns
+    }
+    columns = sorted(
+        {str(column) for table in METADATA.tables.values() for column in table.columns} - found
+    )
     missing = [f"column {name}" for name in columns] + triggers
     if missing:
         raise SchemaTooOldError(
-            f"database: the {missing[0]} is missing, and no upgrade adds it. `keepstep db check` lists all differences. "
+            f"database: the {missing[0]} is missing, and no upgrade adds it. "
+            "`keepstep db check` lists all differences. "
             "Restore a backup, or start with a new database"
         )
 
 
 def _find_missing_triggers(connection: Connection) -> list[str]:
     if connection.dialect.name == "postgresql":
-        query = "SELECT tgname FROM pg_trigger WHERE tgenabled <> 'D' AND pg_table_is_visible(tgrelid)"
+        query = (
+            "SELECT tgname FROM pg_trigger WHERE tgenabled <> 'D' AND pg_table_is_visible(tgrelid)"
+        )
     else:
         query = "SELECT name FROM sqlite_master WHERE type = 'trigger'"
-    return [f"trigger {name}" for name in sorted(TRIGGERS.difference(connection.scalars(text(query))))]
+    return [
+        f"trigger {name}" for name in sorted(TRIGGERS.difference(connection.scalars(text(query))))
+    ]
 
 
 def _known_revision(connection: Connection) -> str | None:
     """Return the database's revision; None if it has no tables. Raises SchemaTooNew."""
     current = MigrationContext.configure(connection).get_current_revision()
-    if current is not None and current not in {script.revision for script in _scripts().walk_revisions()}:
+    if current is not None and current not in {
+        script.revision for script in _scripts().walk_revisions()
+    }:
         raise SchemaTooNewError(
-            f"database: KeepStep {_written_by(connection)} upgraded it to schema {current}, which this version, {version('keepstep')}, "
-            "cannot read; install that version or a newer one"
+            f"database: KeepStep {_written_by(connection)} upgraded it to schema {current}, "
+            f"which this version, {version('keepstep')}, cannot read; "
+            "install that version or a newer one"
         )
     return current
 
 
 def find_schema_drift(engine: Engine) -> list[str]:
-    """Return a sentence for each difference between the tables and METADATA. Ignores other programs' tables. Raises Unavailable."""
+    """Return a sentence for each difference between the tables and METADATA.
+
+    Ignores other programs' tables. Raises Unavailable.
+    """
     ours = set(METADATA.tables)
     options = {
         "compare_type": True,
@@ -135,11 +167,15 @@ def find_schema_drift(engine: Engine) -> list[str]:
     with read_transaction(engine) as connection:
         found = compare_metadata(MigrationContext.configure(connection, opts=options), METADATA)
         triggers = [f"{name} is missing" for name in _find_missing_triggers(connection)]
-    return [_difference(one) for item in found for one in (item if isinstance(item, list) else [item])] + triggers
+    return [
+        _difference(one) for item in found for one in (item if isinstance(item, list) else [item])
+    ] + triggers
 
 
 def _difference(found: Any) -> str:
-    """Describe one of Alembic's differences, such as ("add_column", schema, table, column). "add" means the database lacks it."""
+    """Describe one of Alembic's differences, such as ("add_column", schema, table, column). "add"
+    means the database lacks it.
+    """
     verb, what = found[0].split("_", 1)
     if what == "column":
         name = f"column {found[2]}.{found[3].name}"
@@ -168,4 +204,7 @@ def _migrations() -> Path:
 
 
 def _written_by(connection: Connection) -> str:
-    return connection.execute(select(META.c.value).where(META.c.key == "upgraded_by")).scalar() or "(unknown version)"
+    return (
+        connection.execute(select(META.c.value).where(META.c.key == "upgraded_by")).scalar()
+        or "(unknown version)"
+    )

@@ -1,6 +1,7 @@
 """A PostgreSQL connection that gives up on a frozen server.
 
-A paused machine or stopped process enforces none of its own timeouts, while its kernel still accepts data. Only the client can notice.
+A paused machine or stopped process enforces none of its own timeouts, while its kernel still
+accepts data. Only the client can notice.
 """
 
 from __future__ import annotations
@@ -15,11 +16,16 @@ T = TypeVar("T")
 
 
 class ServerSilent(psycopg.OperationalError):
-    """The server sent nothing for too long. The connection is closed; the statement may or may not have run."""
+    """The server sent nothing for too long.
+
+    The connection is closed; the statement may or may not have run.
+    """
 
 
 class TimeoutConnection(psycopg.Connection[Any]):
-    """Raises ServerSilent when the server sends nothing for ``silence_limit_s`` seconds during a statement; None: no limit."""
+    """Raises ServerSilent when the server sends nothing for ``silence_limit_s`` seconds during a
+    statement; None: no limit.
+    """
 
     silence_limit_s: float | None = 20.0  # longer than statement_timeout
 
@@ -27,7 +33,9 @@ class TimeoutConnection(psycopg.Connection[Any]):
         return super().wait(self._watched(gen), *limits, **more)
 
     def _watched(self, gen: PQGen[T]) -> PQGen[T]:
-        """Run ``gen`` and check the silence. psycopg resumes it several times a second, with a false value if no data came."""
+        """Run ``gen`` and check the silence. psycopg resumes it several times a second, with a
+        false value if no data came.
+        """
         try:
             wanted = next(gen)
             since = time.monotonic()
@@ -35,9 +43,14 @@ class TimeoutConnection(psycopg.Connection[Any]):
                 ready = yield wanted
                 if ready:
                     since = time.monotonic()
-                elif self.silence_limit_s is not None and time.monotonic() - since > self.silence_limit_s:
+                elif (
+                    self.silence_limit_s is not None
+                    and time.monotonic() - since > self.silence_limit_s
+                ):
                     self.close()
-                    raise ServerSilent(f"the server has not responded for {self.silence_limit_s:g} s")
+                    raise ServerSilent(
+                        f"the server has not responded for {self.silence_limit_s:g} s"
+                    )
                 wanted = gen.send(ready)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]

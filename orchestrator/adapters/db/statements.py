@@ -1,6 +1,7 @@
 """Write statements: updates guarded by a job's version, inserts that skip existing rows, upserts.
 
-Statements that every reconciler pass runs are cached, because building one takes longer than running it.
+Statements that every reconciler pass runs are cached, because building one takes longer than
+running it.
 """
 
 from __future__ import annotations
@@ -26,37 +27,61 @@ KEPT_COMMIT_EVENTS = 1000  # of a job; no other event repeats while all is well
 
 
 def guarded_update(connection: Connection, job: Job, names: Sequence[str]) -> Job:
-    """Write the columns ``names`` if the job's version has not changed since it was read. Raises Conflict if it has."""
-    if connection.execute(build_guarded_update(tuple(names)), guarded_values(job, names)).rowcount == 0:
+    """Write the columns ``names`` if the job's version has not changed since it was read.
+
+    Raises Conflict if it has.
+    """
+    if (
+        connection.execute(build_guarded_update(tuple(names)), guarded_values(job, names)).rowcount
+        == 0
+    ):
         raise VersionConflictError(f"job {job.id} has changed since version {job.version}")
     return replace(job, version=job.version + 1)
 
 
 def guarded_values(job: Job, names: Sequence[str]) -> dict[str, Any]:
     """Return the parameters of ``build_guarded_update``."""
-    return encode_row(JOBS, job, names) | {"version": job.version + 1, "job": job.id, "read": job.version}
+    return encode_row(JOBS, job, names) | {
+        "version": job.version + 1,
+        "job": job.id,
+        "read": job.version,
+    }
 
 
 @cache
 def build_guarded_update(names: tuple[str, ...]) -> Any:
     """Return the statement behind ``guarded_update``, which can update many jobs at once."""
     changes = {name: bindparam(name, type_=JOBS.c[name].type) for name in (*names, "version")}
-    return update(JOBS).where(JOBS.c.id == bindparam("job"), JOBS.c.version == bindparam("read")).values(changes)
+    return (
+        update(JOBS)
+        .where(JOBS.c.id == bindparam("job"), JOBS.c.version == bindparam("read"))
+        .values(changes)
+    )
 
 
-def insert_job(connection: Connection, job: Job, event: JobEvent, sealed: str | None, references: Iterable[DataReference]) -> None:
+def insert_job(
+    connection: Connection,
+    job: Job,
+    event: JobEvent,
+    sealed: str | None,
+    references: Iterable[DataReference],
+) -> None:
     connection.execute(insert(JOBS), encode_row(JOBS, job) | {"references_recorded": True})
     insert_references(connection, job.id, references)
     if sealed is not None:
         connection.execute(insert(SECRETS), {"job_id": job.id, "sealed": sealed})
     if job.spec.labels:
-        labels = [{"job_id": job.id, "key": key, "value": label} for key, label in job.spec.labels.items()]
+        labels = [
+            {"job_id": job.id, "key": key, "value": label} for key, label in job.spec.labels.items()
+        ]
         connection.execute(insert(LABELS), labels)
     insert_events(connection, job, [event])
     wake_servers(connection)
 
 
-def insert_references(connection: Connection, job_id: str, references: Iterable[DataReference]) -> None:
+def insert_references(
+    connection: Connection, job_id: str, references: Iterable[DataReference]
+) -> None:
     rows = [encode_row(REFERENCES, reference) | {"job_id": job_id} for reference in set(references)]
     if rows:
         connection.execute(insert(REFERENCES), rows)
@@ -71,15 +96,28 @@ def insert_events(connection: Connection, job: Job, events: Sequence[JobEvent]) 
         ("job_id", "source", "source_seq"),
     )
     if any(event.reason == EventReason.CHECKPOINT_COMMITTED for event in events):
-        commits = select(EVENTS.c.id).filter_by(job_id=job.id, reason=str(EventReason.CHECKPOINT_COMMITTED))
-        connection.execute(delete(EVENTS).where(EVENTS.c.id.in_(commits.order_by(EVENTS.c.id.desc()).offset(KEPT_COMMIT_EVENTS))))
+        commits = select(EVENTS.c.id).filter_by(
+            job_id=job.id, reason=str(EventReason.CHECKPOINT_COMMITTED)
+        )
+        connection.execute(
+            delete(EVENTS).where(
+                EVENTS.c.id.in_(commits.order_by(EVENTS.c.id.desc()).offset(KEPT_COMMIT_EVENTS))
+            )
+        )
 
 
 def record_check(connection: Connection, job_id: str, check: CheckpointCheck) -> None:
     """Save the result of a checkpoint verification unless a later one is known."""
     older = or_(CHECKPOINTS.c.verified_at.is_(None), CHECKPOINTS.c.verified_at < check.at)
-    mine = (CHECKPOINTS.c.job_id == escape_column(job_id), CHECKPOINTS.c.url == escape_column(check.url))
-    connection.execute(update(CHECKPOINTS).where(*mine, older).values(verified_at=check.at, problem=escape_column(check.problem)))
+    mine = (
+        CHECKPOINTS.c.job_id == escape_column(job_id),
+        CHECKPOINTS.c.url == escape_column(check.url),
+    )
+    connection.execute(
+        update(CHECKPOINTS)
+        .where(*mine, older)
+        .values(verified_at=check.at, problem=escape_column(check.problem))
+    )
 
 
 def _insert_into(dialect: str, table: Table) -> Any:
@@ -87,7 +125,9 @@ def _insert_into(dialect: str, table: Table) -> Any:
     return (sqlite if dialect == "sqlite" else postgresql).insert(table)
 
 
-def insert_new(connection: Connection, table: Table, rows: Sequence[Mapping[str, Any]], unique: Sequence[str]) -> bool:
+def insert_new(
+    connection: Connection, table: Table, rows: Sequence[Mapping[str, Any]], unique: Sequence[str]
+) -> bool:
     """Insert the rows whose ``unique`` columns are new. Return False if any row existed already."""
     statement = _build_insert(connection.dialect.name, table, tuple(unique))
     written = [connection.execute(statement, columns).first() is not None for columns in rows]
@@ -97,16 +137,26 @@ def insert_new(connection: Connection, table: Table, rows: Sequence[Mapping[str,
 @cache
 def _build_insert(dialect: str, table: Table, unique: tuple[str, ...]) -> Any:
     # RETURNING shows whether a row was inserted; some drivers report a wrong row count.
-    return _insert_into(dialect, table).on_conflict_do_nothing(index_elements=unique).returning(table.c[unique[0]])
+    return (
+        _insert_into(dialect, table)
+        .on_conflict_do_nothing(index_elements=unique)
+        .returning(table.c[unique[0]])
+    )
 
 
-def upsert(connection: Connection, table: Table, rows: Sequence[Mapping[str, Any]], unique: Sequence[str]) -> None:
+def upsert(
+    connection: Connection, table: Table, rows: Sequence[Mapping[str, Any]], unique: Sequence[str]
+) -> None:
     if rows:
-        connection.execute(_build_upsert(connection.dialect.name, table, tuple(rows[0]), tuple(unique)), rows)
+        connection.execute(
+            _build_upsert(connection.dialect.name, table, tuple(rows[0]), tuple(unique)), rows
+        )
 
 
 @cache
-def _build_upsert(dialect: str, table: Table, names: tuple[str, ...], unique: tuple[str, ...]) -> Any:
+def _build_upsert(
+    dialect: str, table: Table, names: tuple[str, ...], unique: tuple[str, ...]
+) -> Any:
     statement = _insert_into(dialect, table)
     changes = {name: statement.excluded[name] for name in names if name not in unique}
     return statement.on_conflict_do_update(index_elements=unique, set_=changes)
@@ -115,6 +165,13 @@ def _build_upsert(dialect: str, table: Table, names: tuple[str, ...], unique: tu
 def flag_abandoned(connection: Connection, job: Job) -> None:
     """List the checkpoints that the job's rollbacks have abandoned as ruined."""
     column = CHECKPOINTS.c
-    abandoned = [and_(column.step > each.good_step, column.generation <= each.generation) for each in job.protection.rollbacks]
+    abandoned = [
+        and_(column.step > each.good_step, column.generation <= each.generation)
+        for each in job.protection.rollbacks
+    ]
     if abandoned:
-        connection.execute(update(CHECKPOINTS).where(column.job_id == job.id, ~column.ruined, or_(*abandoned)).values(ruined=True))
+        connection.execute(
+            update(CHECKPOINTS)
+            .where(column.job_id == job.id, ~column.ruined, or_(*abandoned))
+            .values(ruined=True)
+        )

@@ -1,7 +1,11 @@
-"""Saves jobs in SQL. Every public method is one transaction, so a state, its reason and its event are saved together or not at all.
+"""Saves jobs in SQL.
+
+Every public method is one transaction, so a state, its reason and its event are saved together or
+not at all.
 
 - A job's row changes only if its version is still the one that was read.
-- That update comes first in its transaction. It locks the row, so a job's events get ids in the order of their commits.
+- That update comes first in its transaction. It locks the row, so a job's events get ids in the
+  order of their commits.
 - Saving the same report twice changes nothing.
 """
 
@@ -13,7 +17,19 @@ from secrets import token_hex
 from typing import Any
 
 from pydantic_core import to_json
-from sqlalchemy import Connection, Engine, and_, bindparam, delete, exists, func, or_, select, text, update
+from sqlalchemy import (
+    Connection,
+    Engine,
+    and_,
+    bindparam,
+    delete,
+    exists,
+    func,
+    or_,
+    select,
+    text,
+    update,
+)
 
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories import tickets
@@ -21,7 +37,11 @@ from orchestrator.adapters.db.repositories.accounts import SqlAccounts
 from orchestrator.adapters.db.repositories.audit import SqlAudit, add_entries
 from orchestrator.adapters.db.repositories.capacity import SqlCapacity
 from orchestrator.adapters.db.repositories.cost_limits import SqlCostLimits
-from orchestrator.adapters.db.repositories.experiments import SqlExperiments, find_active_experiment, take_over_members
+from orchestrator.adapters.db.repositories.experiments import (
+    SqlExperiments,
+    find_active_experiment,
+    take_over_members,
+)
 from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.repositories.ledger import SqlLedger, keep_labels, save_bookings
 from orchestrator.adapters.db.repositories.metrics import archive_job_metrics
@@ -30,7 +50,12 @@ from orchestrator.adapters.db.repositories.notifications import SqlOutbox, add_n
 from orchestrator.adapters.db.repositories.open_jobs import OpenJobCache
 from orchestrator.adapters.db.repositories.projects import SqlProjects
 from orchestrator.adapters.db.repositories.queries import FINAL_STATES, OPEN_STATES, JobQueries
-from orchestrator.adapters.db.repositories.references import SqlReferences, find_job_dependents, lock_jobs, lock_sources
+from orchestrator.adapters.db.repositories.references import (
+    SqlReferences,
+    find_job_dependents,
+    lock_jobs,
+    lock_sources,
+)
 from orchestrator.adapters.db.repositories.user_usage import SqlStoredBytes, enforce_user_limits
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_row, encode_row, escape_column, require_readable
@@ -45,14 +70,27 @@ from orchestrator.adapters.db.statements import (
     record_check,
     upsert,
 )
-from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMPOTENCY_KEYS, INCIDENTS, JOBS, META, SECRETS
+from orchestrator.adapters.db.tables import (
+    ATTEMPTS,
+    CHECKPOINTS,
+    EVENTS,
+    IDEMPOTENCY_KEYS,
+    INCIDENTS,
+    JOBS,
+    META,
+    SECRETS,
+)
 from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
 from orchestrator.core.notifications.messages import audit_preemptions, build_job_notifications
-from orchestrator.core.submission.references import DataReference, DependentJob, list_named_references
+from orchestrator.core.submission.references import (
+    DataReference,
+    DependentJob,
+    list_named_references,
+)
 from orchestrator.errors import KeyReusedError, RefusedError
 from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
@@ -75,15 +113,31 @@ _FIXED = (
     "references_recorded",
 )
 _OF_OTHERS = ("cost_limit", "stop_at")
-_EXPLANATION = ("reason", "message", "message_source", "estimated_start_at", "look_again_at", "turn", "pause")
-_BESIDES_RANKS = tuple(column.name for column in ATTEMPTS.columns if column.name not in ("job_id", "number", "ranks"))
+_EXPLANATION = (
+    "reason",
+    "message",
+    "message_source",
+    "estimated_start_at",
+    "look_again_at",
+    "turn",
+    "pause",
+)
+_BESIDES_RANKS = tuple(
+    column.name for column in ATTEMPTS.columns if column.name not in ("job_id", "number", "ranks")
+)
 
 # This runs often, and building a statement takes longer than running it.
-_UPDATE_ATTEMPT = update(ATTEMPTS).where(ATTEMPTS.c.job_id == bindparam("its_job"), ATTEMPTS.c.number == bindparam("its_number"))
+_UPDATE_ATTEMPT = update(ATTEMPTS).where(
+    ATTEMPTS.c.job_id == bindparam("its_job"), ATTEMPTS.c.number == bindparam("its_number")
+)
 
 
 class SqlStore(JobQueries):
-    """Jobs in SQLite or PostgreSQL. Thread-safe. ``engine`` comes from ``open_engine``; ``schema.upgrade_schema`` creates the tables."""
+    """Jobs in SQLite or PostgreSQL.
+
+    Thread-safe. ``engine`` comes from ``open_engine``; ``schema.upgrade_schema`` creates the
+    tables.
+    """
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine, SERVER)
@@ -121,8 +175,12 @@ class SqlStore(JobQueries):
         by_path: Collection[DataReference] = (),
         limits: UserLimits | None = None,
     ) -> tuple[Job, bool]:
-        """Insert the job and return (job, True). Return (existing job, False) if the key already made one or the same retry is still
-        active. ``by_path``: the references of its paths. Raises KeyReused, and like ``lock_sources`` and ``enforce_user_limits``."""
+        """Insert the job and return (job, True).
+
+        Return (existing job, False) if the key already made one or the same retry is still active.
+        ``by_path``: the references of its paths. Raises KeyReused, and like ``lock_sources`` and
+        ``enforce_user_limits``.
+        """
         references = {*list_named_references(job.spec, job.origin), *by_path}
         with write_transaction(self._engine) as connection:
             lock_sources(connection, references, job)
@@ -138,14 +196,19 @@ class SqlStore(JobQueries):
         return job, True
 
     def begin_delete(self, job_id: str, now: float) -> list[DependentJob]:
-        """Mark the job as being deleted. If other jobs still need its data, return them and change nothing.
+        """Mark the job as being deleted.
 
-        Raises Refused ``checkpoint_pinned``, ``member_in_use``."""
+        If other jobs still need its data, return them and change nothing. Raises Refused
+        ``checkpoint_pinned``, ``member_in_use``.
+        """
         with write_transaction(self._engine) as connection:
             lock_jobs(connection, [job_id])
             listed = find_active_experiment(connection, job_id)
             if listed:  # first, because a set hands its need on to a new member
-                raise RefusedError("member_in_use", f"{listed} still needs job {job_id} or its members; delete {listed} first")
+                raise RefusedError(
+                    "member_in_use",
+                    f"{listed} still needs job {job_id} or its members; delete {listed} first",
+                )
             dependents = find_job_dependents(connection, job_id)
             if dependents:
                 return dependents
@@ -153,12 +216,26 @@ class SqlStore(JobQueries):
             connection.execute(update(JOBS).where(JOBS.c.id == job_id).values(deleting_at=now))
         return []
 
-    def _by_key(self, connection: Connection, job: Job, key: str | None, body_hash: str) -> Job | None:
-        """Return the job that an earlier request with this key made. Else link a new key to ``job`` and return None. Raises KeyReused."""
+    def _by_key(
+        self, connection: Connection, job: Job, key: str | None, body_hash: str
+    ) -> Job | None:
+        """Return the job that an earlier request with this key made.
+
+        Else link a new key to ``job`` and return None. Raises KeyReused.
+        """
         if key is None:
             return None
-        columns = {"key": key, "body_hash": body_hash, "job_id": job.id, "created_at": job.created_at}
-        return None if insert_new(connection, IDEMPOTENCY_KEYS, [columns], ("key",)) else self._job_of_key(connection, key, body_hash)
+        columns = {
+            "key": key,
+            "body_hash": body_hash,
+            "job_id": job.id,
+            "created_at": job.created_at,
+        }
+        return (
+            None
+            if insert_new(connection, IDEMPOTENCY_KEYS, [columns], ("key",))
+            else self._job_of_key(connection, key, body_hash)
+        )
 
     def _job_of_key(self, connection: Connection, key: str, body_hash: str) -> Job:
         found = connection.execute(
@@ -167,13 +244,23 @@ class SqlStore(JobQueries):
             .where(IDEMPOTENCY_KEYS.c.key == key)
         ).one()
         if found[0] != body_hash:
-            raise KeyReusedError(f"Idempotency-Key: {key!r} was already used with a different body; use a new key for a new job")
+            raise KeyReusedError(
+                f"Idempotency-Key: {key!r} was already used with a different body; "
+                "use a new key for a new job"
+            )
         return decode_row(Job, JOBS, name_columns(JOBS, found[1:]))
 
-    def save_intent(self, job: Job, event: JobEvent, with_spec: bool = False, sealed: str | None = None) -> Job:
-        """Save the fields in ``_INTENT``, ``turn``, and perhaps spec and secrets. Raises Conflict if ``job.version`` is outdated."""
+    def save_intent(
+        self, job: Job, event: JobEvent, with_spec: bool = False, sealed: str | None = None
+    ) -> Job:
+        """Save the fields in ``_INTENT``, ``turn``, and perhaps spec and secrets.
+
+        Raises Conflict if ``job.version`` is outdated.
+        """
         with write_transaction(self._engine) as connection:
-            saved = guarded_update(connection, job, (*_INTENT, "turn", "spec") if with_spec else (*_INTENT, "turn"))
+            saved = guarded_update(
+                connection, job, (*_INTENT, "turn", "spec") if with_spec else (*_INTENT, "turn")
+            )
             if sealed is not None:
                 upsert(connection, SECRETS, [{"job_id": job.id, "sealed": sealed}], ("job_id",))
             insert_events(connection, job, [event])
@@ -183,16 +270,18 @@ class SqlStore(JobQueries):
     # status
 
     def save_step(self, step: JobUpdate, fence: int) -> Job:
-        """Save one decision and return the job with its new version. ``fence`` belongs to the server that decided.
+        """Save one decision and return the job with its new version.
 
-        Raises Conflict if the job has changed since ``step.job.version``, LeaseLost if another server took over, and Unreadable
-        if a record could not be read back.
+        ``fence`` belongs to the server that decided. Raises Conflict if the job has changed since
+        ``step.job.version``, LeaseLost if another server took over, and Unreadable if a record
+        could not be read back.
         """
         if not step.changed:
             return step.job
         _require_readable(step)
         attempt_row = _encode_attempt(step)
-        status = tuple(name for name in JOBS.columns.keys() if name not in _FIXED + _INTENT + _OF_OTHERS)  # noqa: SIM118
+        column_names = JOBS.columns.keys()
+        status = tuple(name for name in column_names if name not in _FIXED + _INTENT + _OF_OTHERS)
         if step.job.is_paused_by_verification:  # the only request that the reconciler makes
             status += ("desired",)
         with write_transaction(self._engine) as connection:
@@ -201,9 +290,18 @@ class SqlStore(JobQueries):
             if step.attempt is not None:
                 _save_attempt(connection, step.attempt, attempt_row, step.same_ranks)
             insert_events(connection, step.job, step.events)
-            incidents = {incident.key: encode_row(INCIDENTS, incident) for incident in step.incidents}
-            upsert(connection, INCIDENTS, list(incidents.values()), ("job_id", "attempt", "generation", "number"))
-            checkpoints = {record.url: encode_row(CHECKPOINTS, record) for record in step.checkpoints}
+            incidents = {
+                incident.key: encode_row(INCIDENTS, incident) for incident in step.incidents
+            }
+            upsert(
+                connection,
+                INCIDENTS,
+                list(incidents.values()),
+                ("job_id", "attempt", "generation", "number"),
+            )
+            checkpoints = {
+                record.url: encode_row(CHECKPOINTS, record) for record in step.checkpoints
+            }
             upsert(connection, CHECKPOINTS, list(checkpoints.values()), ("url",))
             flag_abandoned(connection, step.job)
             for check in step.checks:
@@ -213,49 +311,79 @@ class SqlStore(JobQueries):
             add_entries(connection, audit_preemptions(step))
             if step.pruned:
                 pruned = CHECKPOINTS.c.url.in_([escape_column(url) for url in step.pruned])
-                connection.execute(delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == step.job.id, pruned))
+                connection.execute(
+                    delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == step.job.id, pruned)
+                )
         return saved
 
     def save_explanations(self, jobs: Sequence[Job], fence: int) -> None:
-        """Save why each job waits, all in one transaction. Jobs that have changed since they were read are skipped. Raises LeaseLost."""
+        """Save why each job waits, all in one transaction.
+
+        Jobs that have changed since they were read are skipped. Raises LeaseLost.
+        """
         if jobs:
             with write_transaction(self._engine) as connection:
                 guard_lease(connection, fence)
-                connection.execute(build_guarded_update(_EXPLANATION), [guarded_values(job, _EXPLANATION) for job in jobs])
+                connection.execute(
+                    build_guarded_update(_EXPLANATION),
+                    [guarded_values(job, _EXPLANATION) for job in jobs],
+                )
 
     # the records that the control loop and retention work on
 
     def open_jobs(self) -> tuple[list[Job], dict[str, Attempt]]:
-        """Return jobs that the reconciler still handles, oldest first, and their newest attempts. Logs and skips unreadable rows."""
+        """Return jobs that the reconciler still handles, oldest first, and their newest attempts.
+
+        Logs and skips unreadable rows.
+        """
         return self._open_jobs.read()
 
     def sealed(self, job_id: str) -> str | None:
         """Return the job's sealed secrets. None if it has none."""
         with read_transaction(self._engine) as connection:
-            found: str | None = connection.execute(select(SECRETS.c.sealed).where(SECRETS.c.job_id == escape_column(job_id))).scalar()
+            found: str | None = connection.execute(
+                select(SECRETS.c.sealed).where(SECRETS.c.job_id == escape_column(job_id))
+            ).scalar()
         return found
 
     def ended_before(self, moment: float, limit: int) -> list[str]:
-        """Return ids of jobs that ended before ``moment`` (Unix seconds), oldest first, without those that have pinned checkpoints.
+        """Return ids of jobs that ended before ``moment`` (Unix seconds), oldest first, without
+        those that have pinned checkpoints.
 
-        A job with an event since ``moment`` does not count: its end may have been reported late or with a wrong clock."""
+        A job with an event since ``moment`` does not count: its end may have been reported late or
+        with a wrong clock.
+        """
         pinned = select(CHECKPOINTS.c.job_id).where(CHECKPOINTS.c.pinned_at.is_not(None))
         recorded = exists().where(EVENTS.c.job_id == JOBS.c.id, EVENTS.c.at >= moment)
-        query = select(JOBS.c.id).where(JOBS.c.state.in_(FINAL_STATES), JOBS.c.ended_at < moment, JOBS.c.id.not_in(pinned), ~recorded)
+        query = select(JOBS.c.id).where(
+            JOBS.c.state.in_(FINAL_STATES),
+            JOBS.c.ended_at < moment,
+            JOBS.c.id.not_in(pinned),
+            ~recorded,
+        )
         query = query.where(JOBS.c.member_of == "")  # members go with their set
         return [job.id for job in self._rows(query.order_by(JOBS.c.ended_at).limit(limit))]
 
     def being_deleted(self) -> list[str]:
         """Return ids of jobs whose deletion has begun but not finished, oldest first."""
-        query = select(JOBS.c.id).where(JOBS.c.deleting_at.is_not(None)).order_by(JOBS.c.deleting_at)
+        query = (
+            select(JOBS.c.id).where(JOBS.c.deleting_at.is_not(None)).order_by(JOBS.c.deleting_at)
+        )
         return [job.id for job in self._rows(query)]
 
     def checkpoint_urls(self, job_id: str) -> set[str]:
         """Return the URLs of all listed checkpoints of a job."""
-        return {url for (url,) in self._rows(select(CHECKPOINTS.c.url).where(CHECKPOINTS.c.job_id == escape_column(job_id)))}
+        return {
+            url
+            for (url,) in self._rows(
+                select(CHECKPOINTS.c.url).where(CHECKPOINTS.c.job_id == escape_column(job_id))
+            )
+        }
 
     def relist(self, job_id: str, new: Sequence[CheckpointRecord], gone: Collection[str]) -> None:
-        """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are in ``gone``."""
+        """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are
+        in ``gone``.
+        """
         require_readable(TrackedCheckpoint, CHECKPOINTS, new)
         newest = max((record.step for record in new if not record.ruined), default=0)
         mine = JOBS.c.id == escape_column(job_id)
@@ -263,11 +391,22 @@ class SqlStore(JobQueries):
         with write_transaction(self._engine) as connection:
             if connection.execute(select(JOBS.c.id).where(mine).with_for_update()).first() is None:
                 return
-            upsert(connection, CHECKPOINTS, [encode_row(CHECKPOINTS, record) for record in new], ("url",))
+            upsert(
+                connection,
+                CHECKPOINTS,
+                [encode_row(CHECKPOINTS, record) for record in new],
+                ("url",),
+            )
             listed = CHECKPOINTS.c.url.in_([escape_column(url) for url in gone])
-            connection.execute(delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == escape_column(job_id), listed))
+            connection.execute(
+                delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == escape_column(job_id), listed)
+            )
             if newest:
-                connection.execute(update(JOBS).where(mine, later).values(checkpoint_step=newest, version=JOBS.c.version + 1))
+                connection.execute(
+                    update(JOBS)
+                    .where(mine, later)
+                    .values(checkpoint_step=newest, version=JOBS.c.version + 1)
+                )
 
     def save_check(self, job_id: str, check: CheckpointCheck) -> None:
         """Save the result of a checkpoint verification unless a later one is known."""
@@ -275,8 +414,14 @@ class SqlStore(JobQueries):
             record_check(connection, job_id, check)
 
     def save_pin(self, job_id: str, url: str, at: float | None) -> bool:
-        """Save since when (Unix seconds) a checkpoint is pinned; None: not pinned. Return False if its job is already being deleted."""
-        mine = (CHECKPOINTS.c.job_id == escape_column(job_id), CHECKPOINTS.c.url == escape_column(url))
+        """Save since when (Unix seconds) a checkpoint is pinned; None: not pinned.
+
+        Return False if its job is already being deleted.
+        """
+        mine = (
+            CHECKPOINTS.c.job_id == escape_column(job_id),
+            CHECKPOINTS.c.url == escape_column(url),
+        )
         with write_transaction(self._engine) as connection:
             if job_id not in lock_jobs(connection, [job_id]):
                 return False
@@ -288,35 +433,58 @@ class SqlStore(JobQueries):
         mine = JOBS.c.id == escape_column(job_id)
         with write_transaction(self._engine) as connection:
             # Else it is archived already.
-            if connection.execute(select(JOBS.c.id).where(mine).with_for_update()).first() is not None:
+            if (
+                connection.execute(select(JOBS.c.id).where(mine).with_for_update()).first()
+                is not None
+            ):
                 archive_job_metrics(connection, escape_column(job_id))
                 keep_labels(connection, escape_column(job_id))
                 connection.execute(delete(JOBS).where(mine))
 
     def installation(self) -> str:
-        """Return the id of the KeepStep installation that owns this database. The first call creates it."""
+        """Return the id of the KeepStep installation that owns this database.
+
+        The first call creates it.
+        """
         with write_transaction(self._engine) as connection:
             insert_new(connection, META, [{"key": "installation", "value": token_hex(4)}], ("key",))
-            return str(connection.execute(select(META.c.value).where(META.c.key == "installation")).scalar_one())
+            return str(
+                connection.execute(
+                    select(META.c.value).where(META.c.key == "installation")
+                ).scalar_one()
+            )
 
     def storage(self) -> str | None:
         """Return the URL of the storage that the jobs use. None if no server has started yet."""
         with read_transaction(self._engine) as connection:
-            found: str | None = connection.execute(select(META.c.value).where(META.c.key == "storage")).scalar()
+            found: str | None = connection.execute(
+                select(META.c.value).where(META.c.key == "storage")
+            ).scalar()
         return found
 
     def set_storage(self, url: str, before: str | None) -> None:
-        """Save the storage that the jobs use. ``before``: its URL until all files moved to ``url``; None if no files moved."""
+        """Save the storage that the jobs use.
+
+        ``before``: its URL until all files moved to ``url``; None if no files moved.
+        """
         with write_transaction(self._engine) as connection:
             upsert(connection, META, [{"key": "storage", "value": url}], ("key",))
             if before is not None:
                 before, url = before.rstrip("/"), url.rstrip("/")
                 there = CHECKPOINTS.c.url.startswith(f"{before}/", autoescape=True)
-                connection.execute(update(CHECKPOINTS).where(there).values(url=func.replace(CHECKPOINTS.c.url, f"{before}/", f"{url}/")))
+                connection.execute(
+                    update(CHECKPOINTS)
+                    .where(there)
+                    .values(url=func.replace(CHECKPOINTS.c.url, f"{before}/", f"{url}/"))
+                )
                 # The JSON that ``rows`` writes.
-                old, new = (f'"url":{to_json(f"{place}/").decode()[:-1]}' for place in (before, url))
+                old, new = (
+                    f'"url":{to_json(f"{place}/").decode()[:-1]}' for place in (before, url)
+                )
                 started = JOBS.c.origin.contains(old, autoescape=True)
-                connection.execute(update(JOBS).where(started).values(origin=func.replace(JOBS.c.origin, old, new)))
+                connection.execute(
+                    update(JOBS).where(started).values(origin=func.replace(JOBS.c.origin, old, new))
+                )
 
     def use_ticket(self, ticket_id: str, now: float) -> bool:
         """Mark a login link, a form or a session as used up. Return False if it already was."""
@@ -346,24 +514,37 @@ def _encode_attempt(step: JobUpdate) -> dict[str, Any]:
     """Return the attempt's row, without ranks that are stored already. Raises Unreadable."""
     if step.attempt is None:
         return {}
-    return require_readable(Attempt, ATTEMPTS, [replace(step.attempt, ranks=()) if step.same_ranks else step.attempt])[0]
+    return require_readable(
+        Attempt, ATTEMPTS, [replace(step.attempt, ranks=()) if step.same_ranks else step.attempt]
+    )[0]
 
 
-def _save_attempt(connection: Connection, attempt: Attempt, columns: dict[str, Any], same_ranks: bool) -> None:
+def _save_attempt(
+    connection: Connection, attempt: Attempt, columns: dict[str, Any], same_ranks: bool
+) -> None:
     if same_ranks:
         keys = {"its_job": escape_column(attempt.job_id), "its_number": attempt.number}
-        if connection.execute(_UPDATE_ATTEMPT, {name: columns[name] for name in _BESIDES_RANKS} | keys).rowcount:
+        if connection.execute(
+            _UPDATE_ATTEMPT, {name: columns[name] for name in _BESIDES_RANKS} | keys
+        ).rowcount:
             return
         columns = encode_row(ATTEMPTS, attempt)
     upsert(connection, ATTEMPTS, [columns], ("job_id", "number"))
 
 
 def _active_retry(connection: Connection, job: Job) -> Job | None:
-    """Return an active retry with the same parent, origin and spec as ``job``. None if there is none, or ``job`` is not a retry."""
+    """Return an active retry with the same parent, origin and spec as ``job``.
+
+    None if there is none, or ``job`` is not a retry.
+    """
     if job.parent is None:
         return None
     columns = encode_row(JOBS, job, ("parent", "origin"))
-    siblings = and_(JOBS.c.parent == columns["parent"], JOBS.c.origin == columns["origin"], JOBS.c.state.in_(OPEN_STATES))
+    siblings = and_(
+        JOBS.c.parent == columns["parent"],
+        JOBS.c.origin == columns["origin"],
+        JOBS.c.state.in_(OPEN_STATES),
+    )
     found = connection.execute(select(JOBS).where(siblings).order_by(JOBS.c.created_at)).all()
     retries = (decode_row(Job, JOBS, name_columns(JOBS, columns)) for columns in found)
     return next((retry for retry in retries if retry.spec == job.spec), None)
@@ -371,11 +552,21 @@ def _active_retry(connection: Connection, job: Job) -> Job | None:
 
 def _refuse_pinned(connection: Connection, job_id: str) -> None:
     is_pinned = CHECKPOINTS.c.pinned_at.is_not(None)
-    steps = sorted(connection.scalars(select(CHECKPOINTS.c.step).where(CHECKPOINTS.c.job_id == job_id, is_pinned)))
+    steps = sorted(
+        connection.scalars(
+            select(CHECKPOINTS.c.step).where(CHECKPOINTS.c.job_id == job_id, is_pinned)
+        )
+    )
     if steps:
         raise RefusedError(
-            "checkpoint_pinned", f"job {job_id} has pinned checkpoints (steps {', '.join(map(str, steps))}); unpin them first"
+            "checkpoint_pinned",
+            f"job {job_id} has pinned checkpoints (steps {', '.join(map(str, steps))}); "
+            "unpin them first",
         )
-    member = connection.scalar(select(JOBS.c.id).join(CHECKPOINTS).where(JOBS.c.member_of == job_id, is_pinned).limit(1))
+    member = connection.scalar(
+        select(JOBS.c.id).join(CHECKPOINTS).where(JOBS.c.member_of == job_id, is_pinned).limit(1)
+    )
     if member:
-        raise RefusedError("checkpoint_pinned", f"its member {member} has a pinned checkpoint; unpin it first")
+        raise RefusedError(
+            "checkpoint_pinned", f"its member {member} has a pinned checkpoint; unpin it first"
+        )

@@ -1,6 +1,7 @@
 """The tables. Columns have the names of the dataclass fields that they store.
 
-- Times are doubles in Unix seconds: the same in both databases, and without time zones. In PostgreSQL, ``to_timestamp`` formats them.
+- Times are doubles in Unix seconds: the same in both databases, and without time zones. In
+  PostgreSQL, ``to_timestamp`` formats them.
 - JSON is stored as text, because PostgreSQL's JSON type rejects NaN, which a loss can be.
 - Deleting a job deletes all its rows, except its periods and its entries in the audit log.
 """
@@ -9,7 +10,21 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import BigInteger, Boolean, Column, Double, ForeignKey, Index, Integer, MetaData, Table, Text, UniqueConstraint, false, text
+from sqlalchemy import (
+    BigInteger,
+    Boolean,
+    Column,
+    Double,
+    ForeignKey,
+    Index,
+    Integer,
+    MetaData,
+    Table,
+    Text,
+    UniqueConstraint,
+    false,
+    text,
+)
 
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from workers.contract.timesheet import TIMED_BUCKETS, Bucket
@@ -48,7 +63,13 @@ def _double(name: str, *, null: bool = False) -> Column[Any]:
 
 
 def _job_id(*, primary_key: bool = False) -> Column[Any]:
-    return Column("job_id", Text, ForeignKey("jobs.id", ondelete="CASCADE"), primary_key=primary_key, nullable=False)
+    return Column(
+        "job_id",
+        Text,
+        ForeignKey("jobs.id", ondelete="CASCADE"),
+        primary_key=primary_key,
+        nullable=False,
+    )
 
 
 def _project() -> Column[Any]:
@@ -143,7 +164,11 @@ JOBS = Table(
 # A random number for each job that is not final. These triggers renew it with each write to the job
 # or its attempts: see ``open_jobs``.
 JOB_STAMPS = Table("job_stamps", METADATA, _job_id(primary_key=True), _number("stamp"))
-TRIGGERS = frozenset(f"stamp_{table}_{verb}" for table in ("jobs", "attempts") for verb in ("insert", "update", "delete"))
+TRIGGERS = frozenset(
+    f"stamp_{table}_{verb}"
+    for table in ("jobs", "attempts")
+    for verb in ("insert", "update", "delete")
+)
 
 # Of sweeps and studies. A row outlives its job, and a retry of the set lists jobs of the original.
 MEMBERS = Table(
@@ -274,7 +299,12 @@ INCIDENTS = Table(
     _number("number"),
     # Servers of 0.2 write none of these three.
     Column("verification", Text, nullable=True, server_default="unverified"),
-    Column("verification_detail", Text, nullable=False, server_default="An earlier release of KeepStep recorded this incident"),
+    Column(
+        "verification_detail",
+        Text,
+        nullable=False,
+        server_default="An earlier release of KeepStep recorded this incident",
+    ),
     Column("verification_steps", BigInteger, nullable=False, server_default=text("0")),
     Column("at_least", Boolean, nullable=False, server_default=false()),
     UniqueConstraint("job_id", "attempt", "generation", "number"),
@@ -407,7 +437,9 @@ DELIVERIES = Table(
 
 # Shares of deleted jobs in the counters of /metrics, which must not fall. These rows do not
 # identify jobs.
-PAST_JOBS = Table("past_jobs", METADATA, _row_id(), _double("queue_wait", null=True), _double("start", null=True))
+PAST_JOBS = Table(
+    "past_jobs", METADATA, _row_id(), _double("queue_wait", null=True), _double("start", null=True)
+)
 
 PAST_FAILURES = Table(
     "past_failures",
@@ -431,7 +463,11 @@ PERIODS = Table(
     _instant("day"),  # midnight in UTC
     _json("shares"),
     _double("steps"),
-    *(_double(bucket.value) for bucket in TIMED_BUCKETS if bucket not in (Bucket.PREPARING, Bucket.VERIFICATION)),
+    *(
+        _double(bucket.value)
+        for bucket in TIMED_BUCKETS
+        if bucket not in (Bucket.PREPARING, Bucket.VERIFICATION)
+    ),
     # Servers of 0.1 do not write it.
     Column("preparing", Double, nullable=False, server_default=text("0")),
     # Servers of 0.2 do not write it.
@@ -454,7 +490,11 @@ CAPACITY = Table(
 
 # Labels of deleted jobs, for usage reports.
 PAST_LABELS = Table(
-    "past_labels", METADATA, Column("job_id", Text, primary_key=True), Column("key", Text, primary_key=True), _text("value")
+    "past_labels",
+    METADATA,
+    Column("job_id", Text, primary_key=True),
+    Column("key", Text, primary_key=True),
+    _text("value"),
 )
 
 # The key is inserted before its job, in the same transaction. Its primary key lets only one of
@@ -464,7 +504,12 @@ IDEMPOTENCY_KEYS = Table(
     METADATA,
     Column("key", Text, primary_key=True),
     _text("body_hash"),
-    Column("job_id", Text, ForeignKey("jobs.id", ondelete="CASCADE", deferrable=True, initially="DEFERRED"), nullable=False),
+    Column(
+        "job_id",
+        Text,
+        ForeignKey("jobs.id", ondelete="CASCADE", deferrable=True, initially="DEFERRED"),
+        nullable=False,
+    ),
     _instant("created_at"),
     Index(None, "job_id"),
 )
@@ -485,7 +530,9 @@ LEASES = Table(
 
 META = Table("meta", METADATA, Column("key", Text, primary_key=True), _text("value"))
 
-USED_TICKETS = Table("used_tickets", METADATA, Column("id", Text, primary_key=True), _instant("used_at"))
+USED_TICKETS = Table(
+    "used_tickets", METADATA, Column("id", Text, primary_key=True), _instant("used_at")
+)
 
 PROJECTS = Table(
     "projects",
@@ -500,7 +547,14 @@ PROJECTS = Table(
     _number("uid", null=True),
 )
 
-USERS = Table("users", METADATA, Column("name", Text, primary_key=True), _text("role"), _json("projects"), _instant("created_at"))
+USERS = Table(
+    "users",
+    METADATA,
+    Column("name", Text, primary_key=True),
+    _text("role"),
+    _json("projects"),
+    _instant("created_at"),
+)
 
 TOKENS = Table(
     "tokens",
@@ -517,11 +571,20 @@ TOKENS = Table(
 )
 
 # Who may use a bundle or an upload.
-OWNERS = Table("owners", METADATA, Column("item", Text, primary_key=True), Column("owner", Text, primary_key=True))
+OWNERS = Table(
+    "owners",
+    METADATA,
+    Column("item", Text, primary_key=True),
+    Column("owner", Text, primary_key=True),
+)
 
 # The bundles and uploads that count against each user's limit.
 STORED_ITEMS = Table(
-    "stored_items", METADATA, Column("user", Text, primary_key=True), Column("item", Text, primary_key=True), _number("bytes")
+    "stored_items",
+    METADATA,
+    Column("user", Text, primary_key=True),
+    Column("item", Text, primary_key=True),
+    _number("bytes"),
 )
 
 AUDIT = Table(

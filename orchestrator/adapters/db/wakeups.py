@@ -1,4 +1,7 @@
-"""Wakes the leading server's reconciler when another server saves a request. PostgreSQL only. A lost notification only costs time."""
+"""Wakes the leading server's reconciler when another server saves a request.
+
+PostgreSQL only. A lost notification only costs time.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,9 @@ def listen_for_wakeups(engine: Engine, wake: threading.Event) -> AbstractContext
     if engine.dialect.name != "postgresql":
         return nullcontext()
     stopping = threading.Event()
-    return background_loop("notices", lambda: _listen(engine, wake, stopping), stopping.set, 2 * STOP_CHECK_S)
+    return background_loop(
+        "notices", lambda: _listen(engine, wake, stopping), stopping.set, 2 * STOP_CHECK_S
+    )
 
 
 def _listen(engine: Engine, wake: threading.Event, stopping: threading.Event) -> None:
@@ -44,8 +49,14 @@ def _listen(engine: Engine, wake: threading.Event, stopping: threading.Event) ->
                         wake.set()
                 connection.execute(text("UNLISTEN *"))
         except (DBAPIError, OSError) as error:
-            _log.warning("database notifications are interrupted, so requests may take a few seconds longer: %s", error)
+            _log.warning(
+                "database notifications are interrupted, so requests may take a few seconds "
+                "longer: %s",
+                error,
+            )
             stopping.wait(RECONNECT_DELAY_S)
         except Exception:
-            _log.exception("database notifications are interrupted, so requests may take a few seconds longer")
+            _log.exception(
+                "database notifications are interrupted, so requests may take a few seconds longer"
+            )
             stopping.wait(RECONNECT_DELAY_S)

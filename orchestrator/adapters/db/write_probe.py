@@ -1,4 +1,7 @@
-"""Finds out whether the database accepts writes. Only a real write shows that: reads still work on a full disk and on a standby."""
+"""Finds out whether the database accepts writes.
+
+Only a real write shows that: reads still work on a full disk and on a standby.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ class WriteProbe:
         self._writable = True
 
     def writable(self) -> bool:
-        """Return the result of the newest probe. Make a new one if that is older than VALID_S and no other thread is making one."""
+        """Return the result of the newest probe.
+
+        Make a new one if that is older than VALID_S and no other thread is making one.
+        """
         if time.monotonic() - self._probed_at >= VALID_S and self._probing.acquire(blocking=False):
             try:
                 self._writable = self._probe()
@@ -45,6 +51,10 @@ class WriteProbe:
                 connection.execute(delete(META).where(META.c.key == key))
         except Unavailable as error:
             if self._writable:
-                _log.warning("the database cannot be written, so jobs can neither be submitted nor managed: %s", error)
+                _log.warning(
+                    "the database cannot be written, so jobs can neither be submitted nor "
+                    "managed: %s",
+                    error,
+                )
             return False
         return True

@@ -1,7 +1,11 @@
-"""Keeps a server connected to its Ray cluster. Restarts an embedded cluster that was lost, and reconnects to an existing one.
+"""Keeps a server connected to its Ray cluster.
 
-- A cluster counts as gone only with proof: its processes have ended, or its address refuses connections. Silence proves nothing.
-- The driver of a lost cluster is killed, because Ray aborts it when another cluster starts at the same address. So is a stuck driver.
+Restarts an embedded cluster that was lost, and reconnects to an existing one.
+
+- A cluster counts as gone only with proof: its processes have ended, or its address refuses
+  connections. Silence proves nothing.
+- The driver of a lost cluster is killed, because Ray aborts it when another cluster starts at the
+  same address. So is a stuck driver.
 """
 
 from __future__ import annotations
@@ -57,12 +61,18 @@ STABLE_S = 120.0
 
 
 class ClusterProvider(Protocol):
-    """The cluster that a server connects to. ``here``: if all of it runs on this machine, variables that name its folders; else empty."""
+    """The cluster that a server connects to.
+
+    ``here``: if all of it runs on this machine, variables that name its folders; else empty.
+    """
 
     here: Mapping[str, str]
 
     def open(self) -> tuple[str, dict[str, str]]:
-        """Return the cluster's address and the variables for a driver. Starts an embedded cluster if needed. Raises Unavailable."""
+        """Return the cluster's address and the variables for a driver.
+
+        Starts an embedded cluster if needed. Raises Unavailable.
+        """
         ...
 
     def gone(self) -> str | None:
@@ -76,7 +86,11 @@ class ClusterProvider(Protocol):
 
 @dataclass(frozen=True)
 class ClusterOutage:
-    """Time without a cluster. ``since``: Unix seconds. ``proved_at``: monotonic time at which there was proof that the cluster ended."""
+    """Time without a cluster.
+
+    ``since``: Unix seconds. ``proved_at``: monotonic time at which there was proof that the cluster
+    ended.
+    """
 
     since: float
     why: str
@@ -85,18 +99,33 @@ class ClusterOutage:
     proved_at: float | None = None
 
     def __str__(self) -> str:
-        return f"ray: disconnected since {time.strftime('%b %-d at %H:%M:%S', time.gmtime(self.since))} UTC: {self.why}"
+        return (
+            "ray: disconnected since "
+            f"{time.strftime('%b %-d at %H:%M:%S', time.gmtime(self.since))} UTC: {self.why}"
+        )
 
     @property
     def progress(self) -> str:
-        return f"{self}; the server keeps reconnecting" + (f" ({self.tries} tries, last error: {self.last_error})" if self.tries else "")
+        return f"{self}; the server keeps reconnecting" + (
+            f" ({self.tries} tries, last error: {self.last_error})" if self.tries else ""
+        )
 
 
 class RayCluster:
     """Implements the ports Groups, WarmUps and Nodes with the driver that is connected now."""
 
-    def __init__(self, home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, warm: WarmPolicy = NO_WARMING) -> None:
-        """``log`` receives the driver's output. ``wake`` is set when an observed group has news or the connection is back."""
+    def __init__(
+        self,
+        home: ClusterProvider,
+        namespace: str,
+        log: Path,
+        wake: threading.Event,
+        warm: WarmPolicy = NO_WARMING,
+    ) -> None:
+        """``log`` receives the driver's output.
+
+        ``wake`` is set when an observed group has news or the connection is back.
+        """
         self._home = home
         self._namespace = namespace
         self._log = log
@@ -111,7 +140,9 @@ class RayCluster:
 
     # ports
 
-    def observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
+    def observe(
+        self, keys: Sequence[tuple[str, int]], fence: int | None
+    ) -> dict[tuple[str, int], GroupView]:
         return self.call(ObserveGroupsRequest(keys, fence))
 
     def existing(self) -> set[tuple[str, int]]:
@@ -126,7 +157,15 @@ class RayCluster:
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         self.call(PassGrantRequest(spec, grant, fence))
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
+    def end(
+        self,
+        job_id: str,
+        attempt: int,
+        grace_s: float,
+        save: bool,
+        fence: int,
+        will_resume: bool = False,
+    ) -> None:
         self.call(EndGroupRequest(job_id, attempt, grace_s, save, fence, will_resume))
 
     def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
@@ -167,7 +206,11 @@ class RayCluster:
         driver = self._driver
         if driver is None:
             proved_at = self._outage.proved_at
-            raise Unavailable(str(self._outage)) if proved_at is None else ClusterGone(str(self._outage), time.monotonic() - proved_at)
+            raise (
+                Unavailable(str(self._outage))
+                if proved_at is None
+                else ClusterGone(str(self._outage), time.monotonic() - proved_at)
+            )
         return driver.call(request)
 
     @property
@@ -180,7 +223,9 @@ class RayCluster:
     def open(self) -> None:
         """Connect, without retries. Raises Unavailable."""
         address, variables = self._home.open()
-        cluster = ClusterAddress(address, variables, self._namespace, dict(self._home.here), self._warm)
+        cluster = ClusterAddress(
+            address, variables, self._namespace, dict(self._home.here), self._warm
+        )
         self._driver = DriverClient(cluster, self._log, self._wake.set, self._check_now.set)
         self._opened_at = time.monotonic()
 
@@ -190,13 +235,18 @@ class RayCluster:
             try:
                 pause = self.check()
             except Exception:
-                _log.exception("checking the Ray cluster failed; retrying in %g s", RETRY_DELAYS_S[-1])
+                _log.exception(
+                    "checking the Ray cluster failed; retrying in %g s", RETRY_DELAYS_S[-1]
+                )
                 pause = RETRY_DELAYS_S[-1]
             self._check_now.wait(pause)
             self._check_now.clear()
 
     def check(self) -> float:
-        """Check the connection, and reconnect if it is lost. Return the seconds until the next check."""
+        """Check the connection, and reconnect if it is lost.
+
+        Return the seconds until the next check.
+        """
         empty_if_large(self._log)
         driver = self._driver
         if driver is not None:
@@ -219,19 +269,29 @@ class RayCluster:
             if proved_at is None and self._home.gone() is not None:
                 proved_at = time.monotonic()
             last_error = str(error)
-            self._outage = replace(self._outage, tries=self._outage.tries + 1, last_error=last_error, proved_at=proved_at)
+            self._outage = replace(
+                self._outage,
+                tries=self._outage.tries + 1,
+                last_error=last_error,
+                proved_at=proved_at,
+            )
             pause = RETRY_DELAYS_S[min(self._failures, len(RETRY_DELAYS_S) - 1)]
             _log.warning("%s; next try in %g s", self._outage.progress, pause)
             return pause
         if self._stopping.is_set():
             self.stop()  # ``stop`` ran before the new driver existed
             return 0.0
-        _log.warning("reconnected to the Ray cluster after %.1f s", time.time() - self._outage.since)
+        _log.warning(
+            "reconnected to the Ray cluster after %.1f s", time.time() - self._outage.since
+        )
         self._wake.set()
         return CHECK_INTERVAL_S
 
     def _disconnect(self, driver: DriverClient, why: str, proved: bool) -> None:
-        self._driver, self._outage = None, ClusterOutage(time.time(), why, proved_at=time.monotonic() if proved else None)
+        self._driver, self._outage = (
+            None,
+            ClusterOutage(time.time(), why, proved_at=time.monotonic() if proved else None),
+        )
         driver.end()
         if time.monotonic() - self._opened_at >= STABLE_S:
             self._failures = 0
@@ -250,9 +310,17 @@ class RayCluster:
 
 @contextmanager
 def connect_cluster(
-    home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, required: bool = True, warm: WarmPolicy = NO_WARMING
+    home: ClusterProvider,
+    namespace: str,
+    log: Path,
+    wake: threading.Event,
+    required: bool = True,
+    warm: WarmPolicy = NO_WARMING,
 ) -> Iterator[RayCluster]:
-    """Connect, and stay connected until the context ends. Raises Unavailable if the first try fails and is ``required``."""
+    """Connect, and stay connected until the context ends.
+
+    Raises Unavailable if the first try fails and is ``required``.
+    """
     cluster = RayCluster(home, namespace, log, wake, warm)
     try:
         cluster.open()

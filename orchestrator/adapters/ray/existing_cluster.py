@@ -18,7 +18,10 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def check_reachable(address: str) -> None:
-    """Check that something accepts connections at ``address``. Ray itself would try for a minute, uninterruptibly. Raises Unavailable."""
+    """Check that something accepts connections at ``address``.
+
+    Ray itself would try for a minute, uninterruptibly. Raises Unavailable.
+    """
     try:
         socket.create_connection(split_address(address), timeout=KNOCK_S).close()
     except (OSError, ValueError) as error:  # ValueError: no port in the address
@@ -46,5 +49,9 @@ class ExistingCluster:
         except Unavailable as error:
             # A refused connection proves that Ray has ended. A timeout may only mean that the
             # network is down.
-            return f"{self._address} refuses connections" if isinstance(error.__cause__, ConnectionRefusedError) else None
+            return (
+                f"{self._address} refuses connections"
+                if isinstance(error.__cause__, ConnectionRefusedError)
+                else None
+            )
         return None

@@ -1,4 +1,6 @@
-"""The server's side of the node monitors: reads the operator's files, and passes calls to the driver."""
+"""The server's side of the node monitors: reads the operator's files, and passes calls to the
+driver.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,12 @@ from random import Random
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.connection import RayCluster
-from orchestrator.adapters.ray.driver.requests import CheckNodeRequest, CheckPairRequest, ClearConditionsRequest, ReadHealthRequest
+from orchestrator.adapters.ray.driver.requests import (
+    CheckNodeRequest,
+    CheckPairRequest,
+    ClearConditionsRequest,
+    ReadHealthRequest,
+)
 from orchestrator.settings import ServerSettings
 from workers.contract.health import CheckLevel, CheckResult, Condition, HealthReport
 from workers.health.checks.pairing import NodePair, check_in_pairs
@@ -37,9 +44,14 @@ def make_monitor_client(cluster: RayCluster, settings: ServerSettings) -> Monito
 
 
 class MonitorClient:
-    """Implements orchestrator.ports.MonitorBackend. ``devices``: the folder of recorded devices, named <node>.yaml."""
+    """Implements orchestrator.ports.MonitorBackend.
 
-    def __init__(self, cluster: RayCluster, config: HealthConfig, storage: str, devices: Path) -> None:
+    ``devices``: the folder of recorded devices, named <node>.yaml.
+    """
+
+    def __init__(
+        self, cluster: RayCluster, config: HealthConfig, storage: str, devices: Path
+    ) -> None:
         self._cluster = cluster
         self._config = config
         self._storage = storage
@@ -51,14 +63,21 @@ class MonitorClient:
     def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
         devices = self._read_devices()
         recordings = {node: one for node, one in devices.items() if isinstance(one, Recording)}
-        reports = self._cluster.call(ReadHealthRequest(self._config, self._storage, dict(memories), recordings))
+        reports = self._cluster.call(
+            ReadHealthRequest(self._config, self._storage, dict(memories), recordings)
+        )
         for node, problem in devices.items():
             if isinstance(problem, Condition) and node in reports:
-                reports[node] = replace(reports[node], conditions=(*reports[node].conditions, problem))
+                reports[node] = replace(
+                    reports[node], conditions=(*reports[node].conditions, problem)
+                )
         return reports
 
     def _read_devices(self) -> dict[str, Recording | Condition]:
-        """Return each node's recording, or what is wrong with it. Reads only files that have changed."""
+        """Return each node's recording, or what is wrong with it.
+
+        Reads only files that have changed.
+        """
         files = {}
         for path in self._devices.glob("*.yaml"):
             with suppress(OSError):  # just deleted
@@ -74,7 +93,9 @@ class MonitorClient:
     def check(self, node: str, level: CheckLevel) -> tuple[CheckResult, ...]:
         return self._cluster.call(CheckNodeRequest(node, level))
 
-    def check_network(self, nodes: Sequence[str], partners: Sequence[str]) -> dict[str, CheckResult]:
+    def check_network(
+        self, nodes: Sequence[str], partners: Sequence[str]
+    ) -> dict[str, CheckResult]:
         def check_pair(pair: NodePair) -> CheckResult:
             # A partner may get a job at any time, so its GPUs are off limits.
             return self._cluster.call(CheckPairRequest(pair, use_gpus=set(pair) <= set(nodes)))
@@ -89,4 +110,6 @@ def _recording(path: Path) -> Recording | Condition:
     try:
         return load_recording(path)
     except HealthFileError as error:
-        return make_warning("RecordingInvalid", str(error)[:1000], time.time(), "Correct or delete the file.")
+        return make_warning(
+            "RecordingInvalid", str(error)[:1000], time.time(), "Correct or delete the file."
+        )

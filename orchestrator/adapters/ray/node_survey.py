@@ -1,4 +1,7 @@
-"""Runs the checks of `keepstep doctor` on all nodes at once. A new process does it, and Ray ends its actors with it."""
+"""Runs the checks of `keepstep doctor` on all nodes at once.
+
+A new process does it, and Ray ends its actors with it.
+"""
 
 from __future__ import annotations
 
@@ -27,26 +30,42 @@ CONNECT_S = 60.0
 START_S = 60.0
 CHECKS_S = 180.0
 AT_ONCE = 100
-SILENT_REMEDY = "check its load, that all its TCP ports are open to the cluster, and that it has the server's version of KeepStep"
+SILENT_REMEDY = (
+    "check its load, that all its TCP ports are open to the cluster, "
+    "and that it has the server's version of KeepStep"
+)
 SILENT = Finding("answer", False, "it did not run the checks", SILENT_REMEDY)
 
 
-def survey_nodes(address: str, variables: Mapping[str, str], storage: str) -> list[tuple[str, Finding]]:
-    """Return each finding with the name of its node. ``variables``: see ``session.connect``. Raises Unavailable."""
+def survey_nodes(
+    address: str, variables: Mapping[str, str], storage: str
+) -> list[tuple[str, Finding]]:
+    """Return each finding with the name of its node.
+
+    ``variables``: see ``session.connect``. Raises Unavailable.
+    """
     order = json.dumps([address, dict(variables), storage])
     limit_s = CONNECT_S + START_S + CHECKS_S
     command = [sys.executable, "-P", "-m", __name__]
     try:
-        done = subprocess.run(command, input=order, capture_output=True, text=True, timeout=limit_s, check=False)
+        done = subprocess.run(
+            command, input=order, capture_output=True, text=True, timeout=limit_s, check=False
+        )
     except subprocess.TimeoutExpired:
         raise Unavailable(f"ray: no answer within {limit_s:g} s") from None
     if done.returncode:
-        raise Unavailable(" ".join(done.stdout.split())[:300] or f"ray: the driver ended with exit code {done.returncode}")
+        raise Unavailable(
+            " ".join(done.stdout.split())[:300]
+            or f"ray: the driver ended with exit code {done.returncode}"
+        )
     return [(name, Finding(**finding)) for name, finding in json.loads(done.stdout)]
 
 
 class NodeSurvey:
-    """Needs ``session.connect``. Each node tests its ports with the head and with one neighbor, so its work stays the same."""
+    """Needs ``session.connect``.
+
+    Each node tests its ports with the head and with one neighbor, so its work stays the same.
+    """
 
     def __init__(self, nodes: Sequence[Node], storage: str) -> None:
         import ray
@@ -57,21 +76,32 @@ class NodeSurvey:
         self._versions = local_versions()
         inspector: Any = ray.remote(num_cpus=0, max_concurrency=AT_ONCE)(Inspector)
         self._actors = {
-            n.id: inspector.options(scheduling_strategy=NodeAffinitySchedulingStrategy(n.id, soft=False)).remote() for n in nodes
+            n.id: inspector.options(
+                scheduling_strategy=NodeAffinitySchedulingStrategy(n.id, soft=False)
+            ).remote()
+            for n in nodes
         }
         self._deadline = time.monotonic() + START_S
         self._ports: dict[str, list[int]] = {}
 
     def run(self) -> list[tuple[str, Finding]]:
-        for node, call in [(node, self._actors[node.id].listen.remote(node.address)) for node in self._nodes]:
+        for node, call in [
+            (node, self._actors[node.id].listen.remote(node.address)) for node in self._nodes
+        ]:
             with suppress(AdmissionError):
                 self._ports[node.id] = self._get(call)
         self._deadline = time.monotonic() + CHECKS_S
         answering = [node for node in self._nodes if node.id in self._ports]
         head = next((node for node in answering if node.head), None)
         with ThreadPoolExecutor(AT_ONCE) as pool:
-            results = pool.map(partial(self._examine, head), answering, [*answering[1:], *answering[:1]])
-            found = [(node.name, finding) for node, findings in zip(answering, results, strict=True) for finding in findings]
+            results = pool.map(
+                partial(self._examine, head), answering, [*answering[1:], *answering[:1]]
+            )
+            found = [
+                (node.name, finding)
+                for node, findings in zip(answering, results, strict=True)
+                for finding in findings
+            ]
         return [(node.name, SILENT) for node in self._nodes if node.id not in self._ports] + found
 
     def _examine(self, head: Node | None, node: Node, neighbor: Node) -> list[Finding]:
@@ -89,15 +119,20 @@ class NodeSurvey:
 
     def _check_clock(self, node: Node) -> str:
         sent_at = time.time()
-        return check_clock(sent_at, self._get(self._actors[node.id].read_clock.remote()), time.time())
+        return check_clock(
+            sent_at, self._get(self._actors[node.id].read_clock.remote()), time.time()
+        )
 
     def _check_storage(self, node: Node) -> str:
         url = self._storage
         try:
-            why = challenge_node(url, lambda nonce: self._get(self._actors[node.id].respond.remote(url, nonce)))
+            why = challenge_node(
+                url, lambda nonce: self._get(self._actors[node.id].respond.remote(url, nonce))
+            )
         except StorageUnusable as error:
             raise AdmissionError(
-                f"not checked, because the server cannot use {url} ({error})", "repair the storage, or set KEEPSTEP_STORAGE"
+                f"not checked, because the server cannot use {url} ({error})",
+                "repair the storage, or set KEEPSTEP_STORAGE",
             ) from None
         if why is not None:
             raise build_not_shared_error(url, why)
@@ -105,7 +140,11 @@ class NodeSurvey:
 
     def _check_ports(self, node: Node, head: Node, neighbor: Node) -> str:
         for source, target in ((node, head), (head, node), (neighbor, node)):
-            found = self._get(self._actors[source.id].connect.remote(target.address, self._ports[target.id], source.name))
+            found = self._get(
+                self._actors[source.id].connect.remote(
+                    target.address, self._ports[target.id], source.name
+                )
+            )
             if not found.ok:
                 raise AdmissionError(found.detail, found.remedy)
         return "open in both directions"
@@ -124,7 +163,9 @@ def _survey(address: str, variables: Mapping[str, str], storage: str) -> list[tu
     # Imports Ray, which needs the settings of ``connect``.
     from orchestrator.adapters.ray.driver.nodes import RayNodes
 
-    nodes = [node for node in RayNodes(SteadyClock(), here=True).nodes() if node.state is NodeState.READY]
+    nodes = [
+        node for node in RayNodes(SteadyClock(), here=True).nodes() if node.state is NodeState.READY
+    ]
     return NodeSurvey([node for node in nodes if node.cpus > 0 or node.head], storage).run()
 
 
@@ -132,7 +173,9 @@ def main() -> None:
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # Ray prints to stdout
     try:
-        text = json.dumps([(name, asdict(finding)) for name, finding in _survey(*json.load(sys.stdin))])
+        text = json.dumps(
+            [(name, asdict(finding)) for name, finding in _survey(*json.load(sys.stdin))]
+        )
         code = 0
     except Exception as error:
         text = str(error)

@@ -61,7 +61,10 @@ _calls = BoundedExecutor(32)
 
 
 def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
-    """Return the environment that a cluster's processes and drivers must share. Set it before they import Ray."""
+    """Return the environment that a cluster's processes and drivers must share.
+
+    Set it before they import Ray.
+    """
     settings = {
         **LONG_RUN_SETTINGS,
         **QUIET_SETTINGS,
@@ -86,14 +89,21 @@ def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
     if token is None:
         return settings
     # With 0, Ray uses 127.0.0.1 instead of the address of a network card.
-    return settings | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token, "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0" if loopback else "1"}
+    return settings | {
+        "RAY_AUTH_MODE": "token",
+        "RAY_AUTH_TOKEN": token,
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0" if loopback else "1",
+    }
 
 
 def connect(address: str, variables: Mapping[str, str], namespace: str = "keepstep") -> None:
-    """Connect this process to the cluster at ``address`` (host:port). A process can connect only once.
+    """Connect this process to the cluster at ``address`` (host:port).
 
-    ``variables``: the token and certificate of the embedded cluster. For others, the environment has them. ``namespace``: Ray's, for
-    names of actors and placement groups. Raises Unavailable after CONNECT_S, or sooner if the address stops accepting connections.
+    A process can connect only once.
+
+    ``variables``: the token and certificate of the embedded cluster. For others, the environment
+    has them. ``namespace``: Ray's, for names of actors and placement groups. Raises Unavailable
+    after CONNECT_S, or sooner if the address stops accepting connections.
     """
     check_reachable(address)
     os.environ.pop("RAY_ADDRESS", None)
@@ -109,13 +119,25 @@ def connect(address: str, variables: Mapping[str, str], namespace: str = "keepst
     worker._worker_logs_enabled = False
     # By default, Ray's workers import modules from this process's current folder first.
     no_folder = JobConfig(_client_job=True)
-    join = partial(ray.init, address=address, namespace=namespace, job_config=no_folder, log_to_driver=False, logging_level="error")
+    join = partial(
+        ray.init,
+        address=address,
+        namespace=namespace,
+        job_config=no_folder,
+        log_to_driver=False,
+        logging_level="error",
+    )
     call_with_timeout(join, CONNECT_S, partial(check_reachable, address))
 
 
-def call_with_timeout(call: Callable[[], T], limit_s: float = CALL_S, hopeful: Callable[[], None] = lambda: None) -> T:
-    """Return or raise what ``call`` does. Raises Unavailable after ``limit_s`` seconds, while the call keeps running. Until then,
-    ``hopeful`` is called every KNOCKS_S seconds and may raise to stop waiting."""
+def call_with_timeout(
+    call: Callable[[], T], limit_s: float = CALL_S, hopeful: Callable[[], None] = lambda: None
+) -> T:
+    """Return or raise what ``call`` does.
+
+    Raises Unavailable after ``limit_s`` seconds, while the call keeps running. Until then,
+    ``hopeful`` is called every KNOCKS_S seconds and may raise to stop waiting.
+    """
     try:
         answering = _calls.begin(call, wait_s=limit_s)
     except TimeoutError as error:
@@ -132,15 +154,26 @@ def call_with_timeout(call: Callable[[], T], limit_s: float = CALL_S, hopeful: C
 
 
 def _translate_error(error: BaseException) -> BaseException:
-    """Return Unavailable for connection errors, others unchanged. GetTimeoutError is not one: it means that an actor is slow."""
+    """Return Unavailable for connection errors, others unchanged.
+
+    GetTimeoutError is not one: it means that an actor is slow.
+    """
     from ray.exceptions import AuthenticationError, GetTimeoutError, RaySystemError, RpcError
 
-    connection_errors = (ConnectionError, TimeoutError, AuthenticationError, RaySystemError, RpcError)
+    connection_errors = (
+        ConnectionError,
+        TimeoutError,
+        AuthenticationError,
+        RaySystemError,
+        RpcError,
+    )
     if isinstance(error, connection_errors) and not isinstance(error, GetTimeoutError):
         return Unavailable(f"ray: {type(error).__name__}: {error}".splitlines()[0])
     return error
 
 
 def is_other_cluster(error: BaseException) -> bool:
-    """Return whether ``error`` means that a different cluster now runs at this process's address."""
+    """Return whether ``error`` means that a different cluster now runs at this process's
+    address.
+    """
     return "WrongClusterID" in str(error)

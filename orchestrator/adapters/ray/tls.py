@@ -1,4 +1,8 @@
-"""Prepares a node or a driver for a cluster with TLS, and names settings that differ from the head's. Ray itself would just time out."""
+"""Prepares a node or a driver for a cluster with TLS, and names settings that differ from the
+head's.
+
+Ray itself would just time out.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +22,15 @@ MIN_TOKEN_LENGTH = 32  # a certificate lets everyone test guesses offline
 _HOST_MISMATCHES = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
 
 
-def prepare_process(head: str | None, own_address: str | None = None, pem_path: Path | None = None) -> None:
-    """Give this process a certificate if it needs one, and compare with the ``head`` (host:port). Call this before Ray is imported.
+def prepare_process(
+    head: str | None, own_address: str | None = None, pem_path: Path | None = None
+) -> None:
+    """Give this process a certificate if it needs one, and compare with the ``head`` (host:port).
 
-    ``pem_path``: a file for the certificate, if child processes need it too. Raises Unavailable."""
+    Call this before Ray is imported.
+
+    ``pem_path``: a file for the certificate, if child processes need it too. Raises Unavailable.
+    """
     if not ray_tls.needs_certificate():
         if head and not ray_tls.is_enabled():
             _check_head_has_no_tls(head)
@@ -42,9 +51,15 @@ def prepare_process(head: str | None, own_address: str | None = None, pem_path: 
 
 
 def check_certificates_for_unix_user() -> None:
-    """Raise Unavailable if Ray uses an operator's certificates. A coordinator that cannot read them could not even report its refusal."""
+    """Raise Unavailable if Ray uses an operator's certificates.
+
+    A coordinator that cannot read them could not even report its refusal.
+    """
     if ray_tls.is_enabled() and not ray_tls.uses_derived_authority():
-        raise Unavailable(f"the job's project runs as a Unix user, which needs KeepStep's certificates; ask an admin to {TURN_ON_TLS}")
+        raise Unavailable(
+            "the job's project runs as a Unix user, which needs KeepStep's certificates; "
+            f"ask an admin to {TURN_ON_TLS}"
+        )
 
 
 def lacks_tls(head: str) -> bool:
@@ -53,18 +68,26 @@ def lacks_tls(head: str) -> bool:
 
 
 def _read_strong_token() -> str:
-    remedy = f"Set RAY_AUTH_MODE=token and the same {TOKEN} on all machines. `openssl rand -hex 32` makes one"
+    remedy = (
+        f"Set RAY_AUTH_MODE=token and the same {TOKEN} on all machines. "
+        "`openssl rand -hex 32` makes one"
+    )
     try:
         token = read_token() if is_token_required() else ""
     except OSError as error:
         raise Unavailable(f"ray: cannot read the token: {error}. {remedy}") from error
     if len(token) < MIN_TOKEN_LENGTH:
-        raise Unavailable(f"ray: RAY_USE_TLS needs a token of at least {MIN_TOKEN_LENGTH} characters. {remedy}")
+        raise Unavailable(
+            f"ray: RAY_USE_TLS needs a token of at least {MIN_TOKEN_LENGTH} characters. {remedy}"
+        )
     return token
 
 
 def _check_head_has_no_tls(address: str) -> None:
-    if isinstance(_try_handshake(address, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)), ssl.SSLCertVerificationError):
+    if isinstance(
+        _try_handshake(address, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)),
+        ssl.SSLCertVerificationError,
+    ):
         raise Unavailable(f"ray: the head at {address} uses TLS. Set RAY_USE_TLS=1 here too")
 
 
@@ -75,15 +98,28 @@ def _check_head_certificate(address: str, pem_path: Path) -> None:
     error = _try_handshake(address, context)
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _HOST_MISMATCHES:
-            raise Unavailable(f"ray: the head's certificate is not valid for {address}. Use the address that `keepstep head` has printed")
-        remedy = f"Join again with a line from `keepstep node add`. With `keepstep head`, {TOKEN} must be the same as on the head"
-        raise Unavailable(f"ray: the head at {address} has the certificate of another cluster. {remedy}")
+            raise Unavailable(
+                f"ray: the head's certificate is not valid for {address}. "
+                "Use the address that `keepstep head` has printed"
+            )
+        remedy = (
+            "Join again with a line from `keepstep node add`. "
+            f"With `keepstep head`, {TOKEN} must be the same as on the head"
+        )
+        raise Unavailable(
+            f"ray: the head at {address} has the certificate of another cluster. {remedy}"
+        )
     if _is_plain_answer(error):
-        raise Unavailable(f"ray: the head at {address} does not answer with TLS. Start `keepstep head` with RAY_USE_TLS=1 too")
+        raise Unavailable(
+            f"ray: the head at {address} does not answer with TLS. "
+            "Start `keepstep head` with RAY_USE_TLS=1 too"
+        )
 
 
 def _is_plain_answer(error: OSError | None) -> bool:
-    return isinstance(error, ssl.SSLError | ConnectionResetError) and not isinstance(error, ssl.SSLCertVerificationError)
+    return isinstance(error, ssl.SSLError | ConnectionResetError) and not isinstance(
+        error, ssl.SSLCertVerificationError
+    )
 
 
 def _try_handshake(address: str, context: ssl.SSLContext) -> OSError | None:

@@ -1,4 +1,7 @@
-"""Finds out whether a cluster runs our versions of Ray and Python. A process can connect only once, so a new one does it."""
+"""Finds out whether a cluster runs our versions of Ray and Python.
+
+A process can connect only once, so a new one does it.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,20 @@ _VERSIONS = re.compile(r"Ray: (\S+)\s+Python: (\S+)")  # in Ray's error: the clu
 
 
 def find_version_mismatch(address: str) -> str | None:
-    """Return how the cluster at ``address`` differs from this machine; None if it accepts us. Raises Unavailable."""
+    """Return how the cluster at ``address`` differs from this machine; None if it accepts us.
+
+    Raises Unavailable.
+    """
     command = [sys.executable, "-P", "-m", __name__, address]
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=LIMIT_S,
+            check=False,
+        )
     except subprocess.TimeoutExpired:
         raise Unavailable(f"ray: no answer within {LIMIT_S:g} s") from None
     if done.returncode == 0:

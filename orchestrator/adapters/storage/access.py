@@ -1,4 +1,7 @@
-"""Keeps other users of this machine out of KeepStep's folders in local storage. The folder around them may hold other people's files."""
+"""Keeps other users of this machine out of KeepStep's folders in local storage.
+
+The folder around them may hold other people's files.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,14 @@ from keepstep.client.errors import SettingsError
 from orchestrator.adapters.storage.location_check import MARKS
 from orchestrator.core.access.isolation import IsolationSupport
 from workers.storage.folders import local_path
-from workers.system.private_files import STRANGERS, ensure_mode, is_accessible, is_own_folder, make_storage_folder, restricted_mode
+from workers.system.private_files import (
+    STRANGERS,
+    ensure_mode,
+    is_accessible,
+    is_own_folder,
+    make_storage_folder,
+    restricted_mode,
+)
 from workers.system.unix_users import CODE_FOLDERS, MOVE_CODE, MOVE_STORAGE
 
 FOLDERS = ("jobs", "bundles", "uploads", MARKS)
@@ -21,7 +31,10 @@ PASSAGES = {"jobs": 0o1005, "bundles": 0o1001, "uploads": 0o1001}
 
 
 def restrict_storage(url: str) -> None:
-    """Close KeepStep's folders in storage to users that share no group with it. Raises SettingsError if all users can write there."""
+    """Close KeepStep's folders in storage to users that share no group with it.
+
+    Raises SettingsError if all users can write there.
+    """
     home = local_path(url)
     if home is None:
         return
@@ -35,11 +48,17 @@ def restrict_storage(url: str) -> None:
 
 
 def _is_passage(folder: Path) -> bool:
-    return folder.name in PASSAGES and folder.stat().st_mode == restricted_mode(folder) | PASSAGES[folder.name]
+    return (
+        folder.name in PASSAGES
+        and folder.stat().st_mode == restricted_mode(folder) | PASSAGES[folder.name]
+    )
 
 
 def open_passages(url: str) -> None:
-    """Let the Unix users of projects reach what is meant for them. Raises OSError, with the remedy if a folder above is closed."""
+    """Let the Unix users of projects reach what is meant for them.
+
+    Raises OSError, with the remedy if a folder above is closed.
+    """
     home = local_path(url)
     if home is None:
         return
@@ -61,7 +80,10 @@ def _find_obstacle(folder: Path, content: str, remedy: str) -> str | None:
 
 
 def inspect_isolation(url: str) -> IsolationSupport:
-    """Return how this installation can keep jobs apart. The server shares its user with the Ray of its machine, so it stands for all."""
+    """Return how this installation can keep jobs apart.
+
+    The server shares its user with the Ray of its machine, so it stands for all.
+    """
     home = local_path(url)
     obstacles = {_find_obstacle(folder, "Python or KeepStep", MOVE_CODE) for folder in CODE_FOLDERS}
     if home is not None:
@@ -78,7 +100,10 @@ def share_by_name(url: str) -> None:
 
 
 def find_access_problem(url: str) -> tuple[str, str] | None:
-    """Return how every user of this machine can get at the files of jobs, and the remedy. None if they cannot."""
+    """Return how every user of this machine can get at the files of jobs, and the remedy.
+
+    None if they cannot.
+    """
     home = local_path(url)
     return None if home is None else _find_write_exposure(home) or _find_read_exposure(home)
 
@@ -87,7 +112,10 @@ def _find_write_exposure(home: Path) -> tuple[str, str] | None:
     if not home.is_dir() or not home.stat().st_mode & 0o002 or not is_accessible(home, STRANGERS):
         return None
     own = f"set KEEPSTEP_STORAGE={home / 'keepstep'}, which KeepStep creates with private access"
-    return f"every user of this machine can write to {home}, and so change the code of jobs", f"run `chmod o-w {home}`, or {own}"
+    return (
+        f"every user of this machine can write to {home}, and so change the code of jobs",
+        f"run `chmod o-w {home}`, or {own}",
+    )
 
 
 def _find_read_exposure(home: Path) -> tuple[str, str] | None:

@@ -1,6 +1,7 @@
 """Code bundles: zip files named after their sha256.
 
-A bundle under its final name is complete, checked and never changes. Partial files of a killed server are removed by ``remove_parts``.
+A bundle under its final name is complete, checked and never changes. Partial files of a killed
+server are removed by ``remove_parts``.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ class BundleTooLargeError(BadBundleError):
 
 
 class BundleStore:
-    """The bundles in one folder or fsspec URL: ``<root>/<sha256>.zip``. ``require_home``: see ``location_check.require_marker``."""
+    """The bundles in one folder or fsspec URL: ``<root>/<sha256>.zip``.
+
+    ``require_home``: see ``location_check.require_marker``.
+    """
 
     def __init__(self, root: str, require_home: Callable[[], None] = lambda: None) -> None:
         self._require_home = require_home
@@ -44,10 +48,15 @@ class BundleStore:
         self._changing = threading.Lock()
 
     def exists(self, sha: str) -> bool:
-        return SHA256.fullmatch(sha) is not None and bool(self._fs.exists(f"{self._root}/{_file_name(sha)}"))
+        return SHA256.fullmatch(sha) is not None and bool(
+            self._fs.exists(f"{self._root}/{_file_name(sha)}")
+        )
 
     def renew(self, sha: str) -> bool:
-        """Return whether the bundle exists. Resets its age, so that retention keeps it for the job that will use it. Raises OSError."""
+        """Return whether the bundle exists.
+
+        Resets its age, so that retention keeps it for the job that will use it. Raises OSError.
+        """
         if self._is_older(sha, time.time() - YOUNG_S):
             target = f"{self._root}/{_file_name(sha)}"
             try:
@@ -57,36 +66,62 @@ class BundleStore:
             except FileNotFoundError:  # removed meanwhile
                 pass
             except OSError as error:
-                _log.warning("bundle %s exists, but storage refuses to reset its age, so it may be deleted too early: %s", sha, error)
+                _log.warning(
+                    "bundle %s exists, but storage refuses to reset its age, "
+                    "so it may be deleted too early: %s",
+                    sha,
+                    error,
+                )
         return self.exists(sha)
 
     def put(self, sha: str, file: Path) -> None:
-        """Check a bundle and store it, or renew it if it exists. Raises BadBundle, BundleTooLarge, OSError."""
+        """Check a bundle and store it, or renew it if it exists.
+
+        Raises BadBundle, BundleTooLarge, OSError.
+        """
         found = hash_bundle(file)
         if found != sha:
-            raise BadBundleError(f"the uploaded data has sha256 {found}, not {sha}; upload the bundle again")
+            raise BadBundleError(
+                f"the uploaded data has sha256 {found}, not {sha}; upload the bundle again"
+            )
         zip_check.check_zip(file)
         self.store(sha, file)
 
     def store(self, sha: str, file: Path) -> None:
         """Like ``put``, for a bundle that the caller has hashed and checked."""
         if not self.renew(sha):
-            self._write(f"{self._root}/{_file_name(sha)}", lambda part: self._fs.put_file(str(file), part))
+            self._write(
+                f"{self._root}/{_file_name(sha)}", lambda part: self._fs.put_file(str(file), part)
+            )
 
     def list_files(self, sha: str) -> list[str] | None:
         """Return the names of a bundle's entries; None if it cannot be read."""
         try:
-            with self._fs.open(f"{self._root}/{_file_name(sha)}", "rb") as file, open_bundle(file) as archive:
+            with (
+                self._fs.open(f"{self._root}/{_file_name(sha)}", "rb") as file,
+                open_bundle(file) as archive,
+            ):
                 return archive.namelist()
         except (OSError, zipfile.BadZipFile):
             return None
 
     def older_than(self, moment: float) -> set[str]:
-        """Return the sha256 of bundles that were last stored or renewed before ``moment`` (Unix seconds). Raises OSError."""
-        return {sha for name in self._names() if self._is_older(sha := name.removesuffix(".zip"), moment)}
+        """Return the sha256 of bundles that were last stored or renewed before ``moment`` (Unix
+        seconds).
+
+        Raises OSError.
+        """
+        return {
+            sha
+            for name in self._names()
+            if self._is_older(sha := name.removesuffix(".zip"), moment)
+        }
 
     def remove_older(self, sha: str, moment: float) -> bool:
-        """Remove a bundle unless it was stored or renewed since ``moment``. Return whether it was removed. Raises OSError."""
+        """Remove a bundle unless it was stored or renewed since ``moment``.
+
+        Return whether it was removed. Raises OSError.
+        """
         with self._changing:
             if not self._is_older(sha, moment):
                 return False
@@ -94,7 +129,11 @@ class BundleStore:
             return True
 
     def remove_parts(self, moment: float) -> None:
-        """Remove partial files that have not grown since ``moment``, because their server was killed. Raises OSError."""
+        """Remove partial files that have not grown since ``moment``, because their server was
+        killed.
+
+        Raises OSError.
+        """
         for name in self._names():
             if PART.fullmatch(name) is not None and self._was_written_before(name, moment):
                 self._fs.rm_file(f"{self._root}/{name}")
@@ -105,7 +144,9 @@ class BundleStore:
         return [str(path).rpartition("/")[2] for path in self._fs.ls(self._root, detail=False)]
 
     def _is_older(self, sha: str, moment: float) -> bool:
-        return SHA256.fullmatch(sha) is not None and self._was_written_before(_file_name(sha), moment)
+        return SHA256.fullmatch(sha) is not None and self._was_written_before(
+            _file_name(sha), moment
+        )
 
     def _was_written_before(self, name: str, moment: float) -> bool:
         try:
@@ -115,7 +156,9 @@ class BundleStore:
             return False
 
     def _write(self, target: str, write: Callable[[str], object]) -> None:
-        """Write a partial file, then rename it to ``target``, so that readers never see half a bundle."""
+        """Write a partial file, then rename it to ``target``, so that readers never see half a
+        bundle.
+        """
         self._require_home()
         part = f"{target}.part-{uuid.uuid4().hex}"
         try:
@@ -131,7 +174,8 @@ def hash_bundle(file: Path) -> str:
     """Return the sha256 of a file. Raises BundleTooLarge."""
     if file.stat().st_size > MAX_PACKED:
         raise BundleTooLargeError(
-            f"the bundle is larger than {MAX_PACKED // 1024**2} MiB; leave data out with .keepstepignore and read it from shared storage"
+            f"the bundle is larger than {MAX_PACKED // 1024**2} MiB; "
+            "leave data out with .keepstepignore and read it from shared storage"
         )
     with file.open("rb") as content:
         return hashlib.file_digest(content, "sha256").hexdigest()
@@ -139,5 +183,7 @@ def hash_bundle(file: Path) -> str:
 
 def _file_name(sha: str) -> str:
     if SHA256.fullmatch(sha) is None:
-        raise BadBundleError(f"{sha[:80]!r} is not a sha256, which has 64 characters from 0-9 and a-f")
+        raise BadBundleError(
+            f"{sha[:80]!r} is not a sha256, which has 64 characters from 0-9 and a-f"
+        )
     return f"{sha}.zip"

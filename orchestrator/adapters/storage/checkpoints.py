@@ -1,4 +1,7 @@
-"""Checkpoints in storage, by URL. At most READERS calls of a kind run at once, so slow storage cannot occupy all threads."""
+"""Checkpoints in storage, by URL.
+
+At most READERS calls of a kind run at once, so slow storage cannot occupy all threads.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ T = TypeVar("T")
 
 
 class StoredCheckpoints:
-    """Every method raises Unavailable if storage does not respond or is busy. ``require_home``: see ``location_check.require_marker``."""
+    """Every method raises Unavailable if storage does not respond or is busy.
+
+    ``require_home``: see ``location_check.require_marker``.
+    """
 
     def __init__(self, require_home: Callable[[], None] = lambda: None) -> None:
         self._require_home = require_home
@@ -42,8 +48,11 @@ class StoredCheckpoints:
         return self._answer(lambda: find_url_problem(url), self._trials)
 
     def inspect(self, url: str, world_size: int | None, user: FileUser | None) -> int:
-        """Return the step of the checkpoint at ``url``. Raises FileNotFoundError if there is none, and ValueError if it is incomplete or
-        does not suit ``world_size`` ranks. ``user``: whose rights to use; None: the server's."""
+        """Return the step of the checkpoint at ``url``.
+
+        Raises FileNotFoundError if there is none, and ValueError if it is incomplete or
+        does not suit ``world_size`` ranks. ``user``: whose rights to use; None: the server's.
+        """
 
         def look() -> int | None:
             if local_path(url) is None and (problem := find_url_problem(url)):
@@ -55,8 +64,13 @@ class StoredCheckpoints:
                 return None
             except PermissionError as error:
                 if user is not None:
-                    raise StateError(f"the job's Unix user may not read it ({error}); give user {user.uid} access") from error
-                raise StateError(f"the server may not read it ({error}); give the server and the nodes access") from error
+                    raise StateError(
+                        f"the job's Unix user may not read it ({error}); "
+                        f"give user {user.uid} access"
+                    ) from error
+                raise StateError(
+                    f"the server may not read it ({error}); give the server and the nodes access"
+                ) from error
 
         step = self._answer(look, self._trials, damage=ValueError)
         if step is None:
@@ -64,21 +78,34 @@ class StoredCheckpoints:
         return step
 
     def verify(self, url: str) -> str | None:
-        """Read every byte of a checkpoint. Return the problem as a sentence; None: the checkpoint is intact."""
-        problem = self._answer(lambda: catalog.verify_checkpoint(url, scan=True), self._verifications)
+        """Read every byte of a checkpoint.
+
+        Return the problem as a sentence; None: the checkpoint is intact.
+        """
+        problem = self._answer(
+            lambda: catalog.verify_checkpoint(url, scan=True), self._verifications
+        )
         # Its bytes could not be read, so they may be sound.
         if problem is not None and problem.why is not RestoreRejection.DAMAGED:
             raise Unavailable(f"{url}: {problem}")
         return problem.text if problem is not None else None
 
     def listed(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord | None]:
-        """Return the committed checkpoints in a job's folder by URL; None instead of a record: the manifest is unreadable. ``expected``:
-        raise Unavailable if the folder is not mounted."""
+        """Return the committed checkpoints in a job's folder by URL; None instead of a record: the
+        manifest is unreadable.
+
+        ``expected``:
+        raise Unavailable if the folder is not mounted.
+        """
 
         def look() -> dict[str, CheckpointRecord | None]:
             # Otherwise, forged manifests could hold a reader for days.
             deadline = time.monotonic() + LISTING_S
-            records = {found.url: found.record for found in catalog.list_checkpoints(url, scan=True, deadline=deadline) if found.manifest}
+            records = {
+                found.url: found.record
+                for found in catalog.list_checkpoints(url, scan=True, deadline=deadline)
+                if found.manifest
+            }
             if not records and not catalog.has_ever_committed(url):
                 require_mounted(url, is_claimed=expected)
             return records
@@ -86,7 +113,10 @@ class StoredCheckpoints:
         return self._answer(look, self._listings, limit_s=LISTING_S)
 
     def pin(self, url: str) -> bool:
-        """Protect a checkpoint from retention. Return False if it no longer exists. Raises ValueError if a link has replaced it."""
+        """Protect a checkpoint from retention.
+
+        Return False if it no longer exists. Raises ValueError if a link has replaced it.
+        """
         return self._answer(lambda: catalog.pin_checkpoint(url), damage=ValueError)
 
     def unpin(self, url: str) -> None:
@@ -96,11 +126,16 @@ class StoredCheckpoints:
     def archive(self, url: str) -> ArchiveStream:
         """Return a checkpoint as a tar. Raises ValueError if its manifest is unreadable."""
         held: list[int] = []
-        size, chunks = self._answer(lambda: archives.stream_archive(url, held.append), damage=ValueError)
+        size, chunks = self._answer(
+            lambda: archives.stream_archive(url, held.append), damage=ValueError
+        )
         return ArchiveStream(size, _translate_state_errors(chunks), sum(held))
 
     def discard_bases(self, url: str, last_attempt: int) -> None:
-        """Remove a job's base checkpoints in the background. If that fails, they go with its folder."""
+        """Remove a job's base checkpoints in the background.
+
+        If that fails, they go with its folder.
+        """
         with suppress(TimeoutError, RuntimeError):
             self._cleanups.begin(remove_bases, url, last_attempt + 1, 0)
 
@@ -115,7 +150,10 @@ class StoredCheckpoints:
             return folder.exists()
 
         if self._answer(left):
-            raise Unavailable(f"storage: some files in {url} cannot be removed, because they are in use or protected")
+            raise Unavailable(
+                f"storage: some files in {url} cannot be removed, "
+                "because they are in use or protected"
+            )
 
     def _answer(
         self,
@@ -124,7 +162,11 @@ class StoredCheckpoints:
         damage: type[Exception] = Unavailable,
         limit_s: float | None = None,
     ) -> T:
-        """Call ``ask``. Raises Unavailable if storage does not answer, ``damage`` if it holds something that KeepStep did not write."""
+        """Call ``ask``.
+
+        Raises Unavailable if storage does not answer, ``damage`` if it holds something that
+        KeepStep did not write.
+        """
         try:
             return (calls or self._changes).wait(ask, limit_s=limit_s)
         except StateError as error:

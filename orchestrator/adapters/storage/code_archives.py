@@ -1,6 +1,7 @@
 """Turns an untrusted zip or tar.gz into a checked bundle in a temporary file.
 
-Nothing is unpacked to disk. A tar.gz is rewritten as a zip, so that ``zip_check`` judges both, and nodes read only one format.
+Nothing is unpacked to disk. A tar.gz is rewritten as a zip, so that ``zip_check`` judges both, and
+nodes read only one format.
 """
 
 from __future__ import annotations
@@ -45,11 +46,21 @@ class StagedBundle:
         """Return the name of a file with the size and checksum of ``content``."""
         wanted = (len(content), zlib.crc32(content))
         with open_bundle(self.path) as bundle:
-            return next((entry.filename for entry in bundle.infolist() if (entry.file_size, entry.CRC) == wanted), None)
+            return next(
+                (
+                    entry.filename
+                    for entry in bundle.infolist()
+                    if (entry.file_size, entry.CRC) == wanted
+                ),
+                None,
+            )
 
 
 def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
-    """Write ``upload`` as a zip to the named file ``target``. Equal uploads give equal bundles. Raises BadBundle, OSError."""
+    """Write ``upload`` as a zip to the named file ``target``.
+
+    Equal uploads give equal bundles. Raises BadBundle, OSError.
+    """
     upload.seek(0)
     head = upload.read(tarfile.BLOCKSIZE)
     upload.seek(0)
@@ -67,7 +78,10 @@ def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
 
 
 class _MeteredReader:
-    """Gives tarfile only ``allowance`` more bytes. It would load a header of any size into memory."""
+    """Gives tarfile only ``allowance`` more bytes.
+
+    It would load a header of any size into memory.
+    """
 
     def __init__(self, source: gzip.GzipFile) -> None:
         self._source = source
@@ -90,7 +104,14 @@ def _convert_tar(upload: IO[bytes], target: IO[bytes]) -> None:
             padding = unpacked.read(MIB)  # gzip verifies its checksum only at the end
             if any(padding) or unpacked.read(1):
                 raise tarfile.ReadError("data follows its last entry")
-    except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError, IndexError) as error:
+    except (
+        tarfile.TarError,
+        gzip.BadGzipFile,
+        zlib.error,
+        EOFError,
+        ValueError,
+        IndexError,
+    ) as error:
         raise BadBundleError(f"not a valid tar.gz: {error}; {REPACK}") from error
 
 
@@ -100,7 +121,9 @@ def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
     # tarfile takes a damaged header for the end. Without reading ahead, it leaves the rest for our
     # caller to notice.
     with (
-        tarfile.open(fileobj=cast(IO[bytes], reader), mode="r|", bufsize=tarfile.BLOCKSIZE, encoding="utf-8") as tar,
+        tarfile.open(
+            fileobj=cast(IO[bytes], reader), mode="r|", bufsize=tarfile.BLOCKSIZE, encoding="utf-8"
+        ) as tar,
         zipfile.ZipFile(target, "w") as bundle,
     ):
         for count, member in enumerate(iter(tar.next, None), start=1):
@@ -113,13 +136,17 @@ def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
                 raise BadBundleError(f"has more than {MAX_ENTRIES} entries; {LEAVE_OUT}")
             if total_bytes > MAX_UNPACKED:
                 raise BadBundleError(f"unpacks to more than {MAX_UNPACKED // MIB} MiB; {LEAVE_OUT}")
-            directory_bytes += zip_check.DIRECTORY_HEADER + len(member.name.encode(errors="replace"))
+            directory_bytes += zip_check.DIRECTORY_HEADER + len(
+                member.name.encode(errors="replace")
+            )
             zip_check.check_directory_size(directory_bytes)
             reader.allowance = member.size + HEADER_BYTES
             _copy_entry(tar, member, bundle)
             reader.allowance = HEADER_BYTES
             if target.tell() > MAX_PACKED:
-                raise BundleTooLargeError(f"as a zip, the code is larger than {MAX_PACKED // MIB} MiB; {LEAVE_OUT}")
+                raise BundleTooLargeError(
+                    f"as a zip, the code is larger than {MAX_PACKED // MIB} MiB; {LEAVE_OUT}"
+                )
 
 
 def _copy_entry(tar: tarfile.TarFile, member: tarfile.TarInfo, bundle: zipfile.ZipFile) -> None:
@@ -133,10 +160,15 @@ def _copy_entry(tar: tarfile.TarFile, member: tarfile.TarInfo, bundle: zipfile.Z
         bundle.writestr(folder, b"")
         return
     if member.islnk():
-        raise BadBundleError(f"{name!r} is a link to {member.linkname!r}; pack it again with `tar --hard-dereference -czf`")
+        raise BadBundleError(
+            f"{name!r} is a link to {member.linkname!r}; "
+            "pack it again with `tar --hard-dereference -czf`"
+        )
     content = tar.extractfile(member) if member.isfile() else None
     if content is None:
-        raise BadBundleError(f"{name!r} is a link or a special file; leave it out, or {REPACK}, which follows links")
+        raise BadBundleError(
+            f"{name!r} is a link or a special file; leave it out, or {REPACK}, which follows links"
+        )
     mode = 0o755 if member.mode & stat.S_IXUSR else 0o644
     entry = zipfile.ZipInfo(name, EPOCH)
     entry.external_attr = (stat.S_IFREG | mode) << 16

@@ -1,6 +1,7 @@
-"""Checks that a server uses the storage in which its database's jobs have their files. Otherwise it would fail all jobs for good.
+"""Checks that a server uses the storage in which its database's jobs have their files.
 
-The first server writes a marker file to its storage. When you move the files, the marker moves with them.
+Otherwise it would fail all jobs for good. The first server writes a marker file to its storage.
+When you move the files, the marker moves with them.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ def require_home(store: SqlStore, url: str) -> None:
 
 
 def require_files(store: SqlStore, url: str) -> None:
-    """Like ``require_home``, but also if the URL is the same: an unmounted share would look as if all jobs were deleted."""
+    """Like ``require_home``, but also if the URL is the same: an unmounted share would look as if
+    all jobs were deleted.
+    """
     mark = store.installation()
     if store.storage() == url and not _still_has_marker(url, mark):
         raise SettingsError(
@@ -39,7 +42,10 @@ def require_marker(store: SqlStore, url: str) -> None:
     """Raise OSError if ``url`` has lost its marker, as a bare mount point has."""
     mark = store.installation()
     if store.storage() == url and not _has_marker(url, mark):
-        raise OSError(f"{url} is probably not mounted. Mount it. If its files were deleted, create an empty file {url}/{MARKS}/{mark}")
+        raise OSError(
+            f"{url} is probably not mounted. Mount it. "
+            f"If its files were deleted, create an empty file {url}/{MARKS}/{mark}"
+        )
 
 
 def _adopt(store: SqlStore, url: str) -> None:
@@ -47,7 +53,9 @@ def _adopt(store: SqlStore, url: str) -> None:
     try:
         open_folder(url).child(MARKS).write(store.installation(), [])
     except Exception as error:  # storage drivers raise anything
-        _log.warning("storage: cannot write a marker file to %s; the next start tries again: %s", url, error)
+        _log.warning(
+            "storage: cannot write a marker file to %s; the next start tries again: %s", url, error
+        )
     else:
         store.set_storage(url, None)
 
@@ -57,14 +65,17 @@ def _change(store: SqlStore, known: str, url: str) -> None:
     try:
         marked = _has_marker(url, mark)
     except Exception as error:
-        raise SettingsError(f"storage: cannot check whether {url} holds the files of this database's jobs: {error}") from error
+        raise SettingsError(
+            f"storage: cannot check whether {url} holds the files of this database's jobs: {error}"
+        ) from error
     if marked:
         store.set_storage(url, None if _still_has_marker(known, mark) else known)
         return
     if store.open_jobs()[0] or store.sets.open():
         raise SettingsError(
-            f"storage: active jobs have their files in {known}, not in {url}; set KEEPSTEP_STORAGE={known}, "
-            f"or move all its files to {url}, or create an empty file {url}/{MARKS}/{mark} to continue without them"
+            f"storage: active jobs have their files in {known}, not in {url}; "
+            f"set KEEPSTEP_STORAGE={known}, or move all its files to {url}, "
+            f"or create an empty file {url}/{MARKS}/{mark} to continue without them"
         )
     _log.warning("storage: files of ended jobs are in %s, which this server does not use", known)
     _adopt(store, url)

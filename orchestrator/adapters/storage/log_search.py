@@ -13,7 +13,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
-from orchestrator.adapters.storage.logs import LONGEST_LINE, LogFile, LogStore, log_size, read_backward, read_line_times
+from orchestrator.adapters.storage.logs import (
+    LONGEST_LINE,
+    LogFile,
+    LogStore,
+    log_size,
+    read_backward,
+    read_line_times,
+)
 from workers.logs.progress_bars import render_line
 
 MAX_LINES = 1000
@@ -44,14 +51,25 @@ class LogSearchResult:
 
 
 def search_logs(
-    logs: LogStore, text: str, rank: int | None = None, generation: int | None = None, limit: int = MAX_LINES
+    logs: LogStore,
+    text: str,
+    rank: int | None = None,
+    generation: int | None = None,
+    limit: int = MAX_LINES,
 ) -> LogSearchResult:
-    """Return the newest lines of all attempts that contain ``text``, ignoring case. Raises OSError."""
+    """Return the newest lines of all attempts that contain ``text``, ignoring case.
+
+    Raises OSError.
+    """
     lines: list[MatchedLine] = []
     read = 0
     deadline = time.monotonic() + MAX_S
     for item in _scan(logs, text.lower(), rank, generation):
-        if read > MAX_BYTES or time.monotonic() > deadline or (isinstance(item, MatchedLine) and len(lines) == limit):
+        if (
+            read > MAX_BYTES
+            or time.monotonic() > deadline
+            or (isinstance(item, MatchedLine) and len(lines) == limit)
+        ):
             return LogSearchResult(lines, complete=False)
         if isinstance(item, MatchedLine):
             lines.append(item)
@@ -60,7 +78,9 @@ def search_logs(
     return LogSearchResult(lines, complete=True)
 
 
-def _scan(logs: LogStore, text: str, rank: int | None, generation: int | None) -> Iterator[MatchedLine | int]:
+def _scan(
+    logs: LogStore, text: str, rank: int | None, generation: int | None
+) -> Iterator[MatchedLine | int]:
     """Yield matching lines, and the number of bytes after each access to storage."""
     for pair in reversed(logs.generations()):
         if generation not in (None, pair[1]):
@@ -86,16 +106,31 @@ def _matches(parts: Sequence[LogFile], text: str, block: int) -> Iterator[tuple[
         if data and text in data.decode("utf-8", "replace").lower():
             lines = io.BytesIO(data).readlines()
             for raw, at in reversed(
-                [*zip(lines, read_line_times(parts, [start + end for end in accumulate(map(len, lines))]), strict=True)]
+                [
+                    *zip(
+                        lines,
+                        read_line_times(
+                            parts, [start + end for end in accumulate(map(len, lines))]
+                        ),
+                        strict=True,
+                    )
+                ]
             ):
                 line = raw.decode("utf-8", "replace")
-                if text in line.lower() and (index := (line := render_line(line).rstrip("\r\n")).lower().find(text)) >= 0:
+                if (
+                    text in line.lower()
+                    and (index := (line := render_line(line).rstrip("\r\n")).lower().find(text))
+                    >= 0
+                ):
                     yield _excerpt(line, index), at
         yield len(data)
 
 
 def _whole_lines(parts: Sequence[LogFile], length: int) -> Iterator[bytes]:
-    """Yield a log in blocks of about ``length`` bytes that start with a line, the last one first. Splits lines above LONGEST_LINE."""
+    """Yield a log in blocks of about ``length`` bytes that start with a line, the last one first.
+
+    Splits lines above LONGEST_LINE.
+    """
     rest = b""
     for _, _, block in read_backward(parts, length):
         data = block + rest

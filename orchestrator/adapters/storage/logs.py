@@ -1,10 +1,11 @@
 """Reads rank logs: ``<job folder>/logs/a<attempt>/g<generation>/rank-<rank>.log``, raw bytes.
 
-``rank-<r>.log`` is the newest part. Rotation renames older parts to ``rank-<r>.log.1``, ``.2`` and so on.
-A part may have a file of times beside it.
+``rank-<r>.log`` is the newest part. Rotation renames older parts to ``rank-<r>.log.1``, ``.2`` and
+so on. A part may have a file of times beside it.
 
 - A position stays valid when rotation renames its part.
-- File names contain only integers and links are not followed, so nothing outside the job's folder can be read.
+- File names contain only integers and links are not followed, so nothing outside the job's folder
+  can be read.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class LogFile:
-    """One file of a rank's log. ``ident``: its inode, which survives a rename, or its number in storage without inodes."""
+    """One file of a rank's log.
+
+    ``ident``: its inode, which survives a rename, or its number in storage without inodes.
+    """
 
     folder: LocalFolder | RemoteFolder
     file: StoredFile
@@ -54,7 +58,10 @@ class LogFile:
         return self.file.size
 
     def slice(self, offset: int, length: int) -> bytes:
-        """Return some bytes. Empty if rotation has moved the part since it was listed; the next listing has its new name."""
+        """Return some bytes.
+
+        Empty if rotation has moved the part since it was listed; the next listing has its new name.
+        """
 
         def read(file: IO[bytes]) -> bytes:
             file.seek(offset)
@@ -63,9 +70,15 @@ class LogFile:
         return self._read(self.file, read, b"") if length > 0 else b""
 
     def times_at(self, offsets: Sequence[int]) -> list[int]:
-        """Return when the bytes at the ascending ``offsets`` were printed, in Unix nanoseconds; 0: unknown."""
+        """Return when the bytes at the ascending ``offsets`` were printed, in Unix nanoseconds; 0:
+        unknown.
+        """
         unknown = [0] * len(offsets)
-        return self._read(self.times, partial(read_times, offsets=offsets), unknown) if offsets and self.times else unknown
+        return (
+            self._read(self.times, partial(read_times, offsets=offsets), unknown)
+            if offsets and self.times
+            else unknown
+        )
 
     def _read(self, listed: StoredFile, read: Callable[[IO[bytes]], T], if_moved: T) -> T:
         with suppress(FileNotFoundError), self._open(listed) as file:
@@ -88,7 +101,10 @@ def _fetch_file(folder: RemoteFolder, listed: StoredFile) -> bytes:
 
 @dataclass(frozen=True)
 class LogPosition:
-    """A reader's position, after ``offset`` bytes. ``ident``: the part's, and a checksum of its head up to ``offset``."""
+    """A reader's position, after ``offset`` bytes.
+
+    ``ident``: the part's, and a checksum of its head up to ``offset``.
+    """
 
     ident: str
     offset: int
@@ -102,8 +118,11 @@ def _position(part: LogFile, offset: int, head: bytes | None = None) -> LogPosit
 
 @dataclass(frozen=True)
 class LogChunk:
-    """The bytes of a log from ``start`` on, counted over all its ``parts``. ``heads``: the first bytes of each part that it touches, by
-    index. ``skipped``: rotation removed some bytes before them."""
+    """The bytes of a log from ``start`` on, counted over all its ``parts``.
+
+    ``heads``: the first bytes of each part that it touches, by
+    index. ``skipped``: rotation removed some bytes before them.
+    """
 
     parts: Sequence[LogFile]
     start: int
@@ -135,19 +154,35 @@ class LogStore:
         """Return all (attempt, generation) with logs, in order."""
         found = []
         for attempt in _numbers(self._root, ATTEMPT):
-            found += [(attempt, generation) for generation in _numbers(self._root.child(f"a{attempt}"), GENERATION)]
+            found += [
+                (attempt, generation)
+                for generation in _numbers(self._root.child(f"a{attempt}"), GENERATION)
+            ]
         return sorted(found)
 
-    def ranks(self, attempt: int, generation: int, only: int | None = None) -> dict[int, list[LogFile]]:
-        """Return the parts of each rank's log, oldest first. ``only``: the one rank that is wanted."""
+    def ranks(
+        self, attempt: int, generation: int, only: int | None = None
+    ) -> dict[int, list[LogFile]]:
+        """Return the parts of each rank's log, oldest first.
+
+        ``only``: the one rank that is wanted.
+        """
         folder = self._root.child(f"a{attempt:d}").child(f"g{generation:d}")
         files = {file.name: file for file in folder.files()}
         ranks: dict[int, list[LogFile]] = {}
-        for match in sorted(filter(None, map(PART.fullmatch, files)), key=lambda match: (int(match[1]), -int(match[2] or 0))):
+        for match in sorted(
+            filter(None, map(PART.fullmatch, files)),
+            key=lambda match: (int(match[1]), -int(match[2] or 0)),
+        ):
             if only in (None, rank := int(match[1])):
                 file = files[match[0]]
                 ranks.setdefault(rank, []).append(
-                    LogFile(folder, file, str(file.inode or f"n{match[2] or 0}"), files.get(file.name + SUFFIX))
+                    LogFile(
+                        folder,
+                        file,
+                        str(file.inode or f"n{match[2] or 0}"),
+                        files.get(file.name + SUFFIX),
+                    )
                 )
         return ranks
 
@@ -157,7 +192,10 @@ def log_size(parts: Sequence[LogFile]) -> int:
 
 
 def read_log(parts: Sequence[LogFile], after: LogPosition | None, limit: int) -> LogChunk:
-    """Return up to ``limit`` bytes after the position ``after``; None: from the beginning. Stops at a part that rotation has moved."""
+    """Return up to ``limit`` bytes after the position ``after``; None: from the beginning.
+
+    Stops at a part that rotation has moved.
+    """
     found = (0, 0) if after is None else _locate_position(parts, after)
     first, offset = found or (0, 0)
     start = log_size(parts[:first]) + offset
@@ -175,7 +213,9 @@ def read_log(parts: Sequence[LogFile], after: LogPosition | None, limit: int) ->
 
 
 def _locate_position(parts: Sequence[LogFile], after: LogPosition) -> tuple[int, int] | None:
-    """Return the index of the part that contains ``after``, and the offset there; None if rotation removed it."""
+    """Return the index of the part that contains ``after``, and the offset there; None if rotation
+    removed it.
+    """
     for index, part in enumerate(parts):
         if after.ident.startswith(f"{part.ident}x") and after.offset <= part.size:
             if part is parts[-1] and after.offset == part.size:
@@ -189,18 +229,26 @@ def _locate_position(parts: Sequence[LogFile], after: LogPosition) -> tuple[int,
 
 
 def read_line_times(parts: Sequence[LogFile], ends: Sequence[int]) -> list[int]:
-    """Return when lines were finished, in Unix nanoseconds; 0: unknown. ``ends``: where they end, ascending, counted over all parts."""
+    """Return when lines were finished, in Unix nanoseconds; 0: unknown.
+
+    ``ends``: where they end, ascending, counted over all parts.
+    """
     found = []
     start = 0
     for part in parts:
-        found += part.times_at([end - 1 - start for end in ends if start < end <= start + part.size])
+        found += part.times_at(
+            [end - 1 - start for end in ends if start < end <= start + part.size]
+        )
         start += part.size
     return found
 
 
 def find_tail(parts: Sequence[LogFile], lines: int, limit: int) -> tuple[LogPosition | None, int]:
-    """Return where the last ``lines`` lines begin (None: the log is empty), and how many there are. They have at most ``limit`` bytes,
-    not counting overwritten states of progress bars."""
+    """Return where the last ``lines`` lines begin (None: the log is empty), and how many there are.
+
+    They have at most ``limit`` bytes,
+    not counting overwritten states of progress bars.
+    """
     if lines == 0:
         return _position(parts[-1], parts[-1].size), 0
     found = 0
@@ -220,7 +268,9 @@ def find_tail(parts: Sequence[LogFile], lines: int, limit: int) -> tuple[LogPosi
 
 
 def read_backward(parts: Sequence[LogFile], block: int) -> Iterator[tuple[LogFile, int, bytes]]:
-    """Yield a rank's log in blocks of up to ``block`` bytes, the last one first, each with its part and its offset there."""
+    """Yield a rank's log in blocks of up to ``block`` bytes, the last one first, each with its part
+    and its offset there.
+    """
     for part in reversed(parts):
         for end in range(part.size, 0, -block):
             start = max(0, end - block)
@@ -236,12 +286,16 @@ def _numbers(folder: LocalFolder | RemoteFolder, pattern: re.Pattern[str]) -> li
 def split_lines(data: bytes, flush: bool) -> list[bytes]:
     """Split ``data`` into lines. The sum of their lengths is how much was consumed.
 
-    Lines longer than LONGEST_LINE are split between UTF-8 characters, except progress bars that overwrite themselves. An unfinished last
-    line is returned only with ``flush``.
+    Lines longer than LONGEST_LINE are split between UTF-8 characters, except progress bars that
+    overwrite themselves. An unfinished last line is returned only with ``flush``.
     """
     plain = b"\r" not in data and b"\b" not in data
     # Much faster for ordinary logs.
-    if plain and len(lines := data.splitlines(keepends=True)) > 1 and max(map(len, lines)) < LONGEST_LINE:
+    if (
+        plain
+        and len(lines := data.splitlines(keepends=True)) > 1
+        and max(map(len, lines)) < LONGEST_LINE
+    ):
         return lines if flush or lines[-1].endswith(b"\n") else lines[:-1]
     pieces: list[bytes] = []
     at = 0
@@ -260,13 +314,19 @@ def split_lines(data: bytes, flush: bool) -> list[bytes]:
 
 
 def count_overwritten_bytes(line: bytes) -> int:
-    """Return how many bytes precede the last carriage return, which overwrites them; 0: there is none. Ignores one in the first byte, where
-    many progress bars have it, and one in the last, which may belong to a CRLF."""
+    """Return how many bytes precede the last carriage return, which overwrites them; 0: there is
+    none.
+
+    Ignores one in the first byte, where
+    many progress bars have it, and one in the last, which may belong to a CRLF.
+    """
     return max(0, line.rfind(b"\r", 1, len(line) - 1))
 
 
 def _character_border(data: bytes, at: int) -> int:
-    """Return ``at``, or the nearest index up to 3 bytes before it that does not split a UTF-8 character."""
+    """Return ``at``, or the nearest index up to 3 bytes before it that does not split a UTF-8
+    character.
+    """
     for back in range(4):
         if at - back >= len(data) or data[at - back] & 0xC0 != 0x80:
             return at - back
@@ -277,7 +337,11 @@ def read_preparation_log(storage_url: str) -> Generator[bytes]:
     """Yield the logs of all nodes and attempts as UTF-8, oldest first. Raises OSError."""
     folder = open_folder(storage_url).child(PREPARATION_LOGS)
     names = sorted(file.name for file in folder.files() if file.name.endswith(".log"))
-    yield f"[keepstep: {len(names) - MOST_FILES} older logs are only in {folder.url}]\n".encode() if len(names) > MOST_FILES else b""
+    yield (
+        f"[keepstep: {len(names) - MOST_FILES} older logs are only in {folder.url}]\n".encode()
+        if len(names) > MOST_FILES
+        else b""
+    )
     for name in names[-MOST_FILES:]:
         with folder.open(name) as file:
             yield file.read(LARGEST_FILE).decode(errors="replace").encode()

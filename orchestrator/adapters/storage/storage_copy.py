@@ -1,7 +1,8 @@
 """Copies a local storage into a shared folder or a bucket. No job may run meanwhile.
 
-The source stays as it is, and no link is followed. A copy that was interrupted is simply made again. The target may hold the files of
-other installations, so only the folders of the source's jobs are replaced there.
+The source stays as it is, and no link is followed. A copy that was interrupted is simply made
+again. The target may hold the files of other installations, so only the folders of the source's
+jobs are replaced there.
 """
 
 from __future__ import annotations
@@ -56,12 +57,21 @@ def _copy_to_folder(source: Path, target: Path, staging: Path) -> None:
 
 
 def _redirect_links(staging: Path, source: Path, target: Path) -> None:
-    """Otherwise a script would read outdated files through its own links, and write into a folder that the user deletes."""
+    """Otherwise a script would read outdated files through its own links, and write into a folder
+    that the user deletes.
+    """
     old_paths = (source, source.resolve())
     for path, info in walk_files(LocalFolder(staging, staging), JOBS):
         if stat.S_ISLNK(info.st_mode):
             destination = (staging / path).readlink()
-            rest = next((destination.relative_to(old) for old in old_paths if destination.is_relative_to(old)), None)
+            rest = next(
+                (
+                    destination.relative_to(old)
+                    for old in old_paths
+                    if destination.is_relative_to(old)
+                ),
+                None,
+            )
             if rest is not None and os.path.lexists(staging.joinpath(*rest.parts[:1])):
                 _replace_link(staging / path, target / rest)
 
@@ -88,7 +98,9 @@ def _move_missing(source: Path, target: Path) -> None:
 def _run(*command: str) -> None:
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode != 0:
-        raise OSError(done.stderr.partition("\n")[0] or f"{command[0]} ended with exit code {done.returncode}")
+        raise OSError(
+            done.stderr.partition("\n")[0] or f"{command[0]} ended with exit code {done.returncode}"
+        )
 
 
 def _copy_to_bucket(source: Path, url: str) -> None:

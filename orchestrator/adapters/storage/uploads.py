@@ -1,7 +1,9 @@
-"""Uploads in storage: ``<root>/<id>/`` has the manifest, the parts, and a summary that says whether all parts are there.
+"""Uploads in storage: ``<root>/<id>/`` has the manifest, the parts, and a summary that says whether
+all parts are there.
 
-A part under its final name is whole and verified. All state is in storage, so any server can continue any upload.
-An empty file in ``senders/`` notes that a user has sent a part, because knowing a manifest does not prove having the data.
+A part under its final name is whole and verified. All state is in storage, so any server can
+continue any upload. An empty file in ``senders/`` notes that a user has sent a part, because
+knowing a manifest does not prove having the data.
 """
 
 from __future__ import annotations
@@ -12,9 +14,23 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, replace
 
-from keepstep.client.transfer.upload_manifest import MANIFEST, PARTS, SCHEME, UPLOAD_ID, UploadManifest, matches_upload_id, part_checksum
+from keepstep.client.transfer.upload_manifest import (
+    MANIFEST,
+    PARTS,
+    SCHEME,
+    UPLOAD_ID,
+    UploadManifest,
+    matches_upload_id,
+    part_checksum,
+)
 from orchestrator.errors import NotFoundError, RefusedError
-from workers.storage.folders import LocalFolder, RemoteFolder, StorageFull, open_folder, read_small_file
+from workers.storage.folders import (
+    LocalFolder,
+    RemoteFolder,
+    StorageFull,
+    open_folder,
+    read_small_file,
+)
 
 SUMMARY = "summary.json"
 SENDERS = "senders"
@@ -22,7 +38,10 @@ SENDERS = "senders"
 
 @dataclass(frozen=True)
 class UploadRecord:
-    """``updated_at``: Unix seconds. The defaults describe the remains of an upload whose deletion was interrupted."""
+    """``updated_at``: Unix seconds.
+
+    The defaults describe the remains of an upload whose deletion was interrupted.
+    """
 
     id: str
     complete: bool = False
@@ -44,16 +63,25 @@ class UploadStore:
         return self._folder(upload_id).child(SENDERS).child(part_checksum(sender.encode()))
 
     def announce(
-        self, upload_id: str, data: bytes, sender: str | None = None, check_size: Callable[[int], None] = lambda size: None
+        self,
+        upload_id: str,
+        data: bytes,
+        sender: str | None = None,
+        check_size: Callable[[int], None] = lambda size: None,
     ) -> tuple[UploadRecord, list[str]]:
-        """Begin, continue or finish the upload with this manifest. Return it and the parts that it lacks. Raises Refused.
+        """Begin, continue or finish the upload with this manifest.
+
+        Return it and the parts that it lacks. Raises Refused.
 
         ``sender``: a user who must also send the parts that others have stored.
-        ``check_size`` gets the bytes of the whole upload before anything is written."""
+        ``check_size`` gets the bytes of the whole upload before anything is written.
+        """
         try:
             manifest = UploadManifest.parse(data)
             if not matches_upload_id(upload_id, data):
-                raise ValueError("the id must end with the first 16 hex digits of its SHA-256; send it again")
+                raise ValueError(
+                    "the id must end with the first 16 hex digits of its SHA-256; send it again"
+                )
         except ValueError as error:
             raise RefusedError("bad_upload", str(error), "manifest") from error
         check_size(manifest.size + len(data))
@@ -65,7 +93,9 @@ class UploadStore:
             # Of a server that was killed while it wrote.
             for leftover in stored.difference(manifest.parts):
                 folder.child(PARTS).remove(leftover)
-        upload = UploadRecord(upload_id, not missing, len(manifest.files), manifest.size, time.time())
+        upload = UploadRecord(
+            upload_id, not missing, len(manifest.files), manifest.size, time.time()
+        )
         _write(folder, SUMMARY, json.dumps(asdict(upload)).encode())
         if sender is not None:
             sent = stored & {file.name for file in self._receipts(upload_id, sender).files()}
@@ -76,7 +106,11 @@ class UploadStore:
         """Verify and store a part. Raises NotFound, Refused."""
         found = part_checksum(data)
         if found != name:
-            raise RefusedError("bad_upload", f"the data that arrived has the checksum {found}; send it again", "checksum")
+            raise RefusedError(
+                "bad_upload",
+                f"the data that arrived has the checksum {found}; send it again",
+                "checksum",
+            )
         if not self.get(upload_id).complete:
             _write(self._folder(upload_id).child(PARTS), name, data)
         if sender is not None and self._folder(upload_id).child(PARTS).size(name) is not None:
@@ -91,7 +125,10 @@ class UploadStore:
         """Raises NotFound ``upload_not_found``."""
         found = self._find(upload_id)
         if found is None:
-            raise NotFoundError("upload_not_found", f"upload {upload_id} does not exist; `keepstep upload --list` shows all uploads")
+            raise NotFoundError(
+                "upload_not_found",
+                f"upload {upload_id} does not exist; `keepstep upload --list` shows all uploads",
+            )
         return found
 
     def _find(self, upload_id: str) -> UploadRecord | None:
@@ -102,7 +139,11 @@ class UploadStore:
 
     def all(self) -> list[UploadRecord]:
         """Return all uploads, newest first."""
-        found = (self._find(name) for name in open_folder(self._root).folders() if re.fullmatch(UPLOAD_ID, name))
+        found = (
+            self._find(name)
+            for name in open_folder(self._root).folders()
+            if re.fullmatch(UPLOAD_ID, name)
+        )
         return sorted(filter(None, found), key=lambda upload: -upload.updated_at)
 
     def remove(self, upload_id: str) -> None:
@@ -111,10 +152,15 @@ class UploadStore:
         folder.remove_all()
 
     def remove_incomplete(self, moment: float, needed: Collection[str] = ()) -> list[str]:
-        """Remove incomplete uploads that no client has continued since ``moment`` (Unix seconds). Return their ids.
+        """Remove incomplete uploads that no client has continued since ``moment`` (Unix seconds).
 
-        ``needed``: the URLs of uploads that must stay."""
-        abandoned = [upload.id for upload in self.all() if not upload.complete and upload.updated_at < moment]
+        Return their ids.
+
+        ``needed``: the URLs of uploads that must stay.
+        """
+        abandoned = [
+            upload.id for upload in self.all() if not upload.complete and upload.updated_at < moment
+        ]
         abandoned = [upload_id for upload_id in abandoned if SCHEME + upload_id not in needed]
         for upload_id in abandoned:
             self.remove(upload_id)
@@ -125,4 +171,7 @@ def _write(folder: LocalFolder | RemoteFolder, name: str, data: bytes) -> None:
     try:
         folder.write(name, [data])
     except StorageFull as error:
-        raise RefusedError("storage_full", "the server's storage is full; free some space, then upload again to continue") from error
+        raise RefusedError(
+            "storage_full",
+            "the server's storage is full; free some space, then upload again to continue",
+        ) from error

@@ -14,7 +14,10 @@ DEFAULT_UIDS = range(2_010_000_000, 2_100_000_000)
 
 @dataclass(frozen=True)
 class IsolationSupport:
-    """What an installation offers. ``obstacles``: why a Unix user cannot run jobs there, each with its remedy."""
+    """What an installation offers.
+
+    ``obstacles``: why a Unix user cannot run jobs there, each with its remedy.
+    """
 
     switches_users: bool
     object_store: bool = False
@@ -23,30 +26,52 @@ class IsolationSupport:
 
 def shared_projects(projects: Sequence[Project], users: Sequence[UserRecord]) -> list[Project]:
     """Return the projects in which someone other than an admin may run jobs."""
-    joined = {name for user in users if user.role in (UserRole.SUBMITTER, UserRole.OPERATOR) for name in user.projects}
+    joined = {
+        name
+        for user in users
+        if user.role in (UserRole.SUBMITTER, UserRole.OPERATOR)
+        for name in user.projects
+    }
     return [project for project in projects if project.name in joined or ALL_PROJECTS in joined]
 
 
-def isolation_gaps(projects: Sequence[Project], users: Sequence[UserRecord], support: IsolationSupport) -> list[str]:
-    """Return a text for each gap that affects one of the ``users`` who is not an admin. A person alone has none."""
+def isolation_gaps(
+    projects: Sequence[Project], users: Sequence[UserRecord], support: IsolationSupport
+) -> list[str]:
+    """Return a text for each gap that affects one of the ``users`` who is not an admin.
+
+    A person alone has none.
+    """
     shared = shared_projects(projects, users)
-    exposed = [project for project in shared if not support.switches_users and project.unix_user is None]
+    exposed = [
+        project for project in shared if not support.switches_users and project.unix_user is None
+    ]
     isolated = [project for project in shared if project not in exposed]
     gaps = []
     if exposed:
         gaps.append(
-            f"Jobs of {_names(exposed)} run as the user of Ray, because KeepStep does not run as root. Whoever submits there can read "
-            "the admin's token, and read, change and delete all jobs' files and secrets. To keep jobs apart, run KeepStep as root"
+            f"Jobs of {_names(exposed)} run as the user of Ray, "
+            "because KeepStep does not run as root. "
+            "Whoever submits there can read the admin's token, and read, "
+            "change and delete all jobs' files and secrets. "
+            "To keep jobs apart, run KeepStep as root"
         )
     for user in sorted({project.unix_user for project in shared if project.unix_user}):
         together = [project for project in projects if project.unix_user == user]
         if len(together) > 1:
-            gaps.append(f"Jobs of {_names(together)} all run as {user}, so they can read each other's files and secrets. Give each its own")
+            gaps.append(
+                f"Jobs of {_names(together)} all run as {user}, "
+                "so they can read each other's files and secrets. Give each its own"
+            )
     if isolated:
-        gaps += [f"Jobs of {_names(isolated)} will fail, because {obstacle}" for obstacle in support.obstacles]
+        gaps += [
+            f"Jobs of {_names(isolated)} will fail, because {obstacle}"
+            for obstacle in support.obstacles
+        ]
     if isolated and support.object_store:
         gaps.append(
-            "The storage is an object store, so only its own rules keep projects apart, and their jobs do not get the nodes' login. "
+            "The storage is an object store, so only its own rules keep projects apart, "
+            "and their jobs do not get the nodes' login. "
             "Give each project a `--unix-user` with its own login there"
         )
     return gaps

@@ -36,7 +36,11 @@ class PermissionScope(Enum):
 _P = Permission
 TABLE: dict[UserRole, dict[Permission, PermissionScope]] = {
     UserRole.VIEWER: {_P.VIEW: PermissionScope.OWN},
-    UserRole.SUBMITTER: {_P.VIEW: PermissionScope.OWN, _P.STOP: PermissionScope.OWN, _P.RUN: PermissionScope.OWN},
+    UserRole.SUBMITTER: {
+        _P.VIEW: PermissionScope.OWN,
+        _P.STOP: PermissionScope.OWN,
+        _P.RUN: PermissionScope.OWN,
+    },
     UserRole.OPERATOR: {
         _P.VIEW: PermissionScope.ALL,
         _P.STOP: PermissionScope.ALL,
@@ -47,8 +51,13 @@ TABLE: dict[UserRole, dict[Permission, PermissionScope]] = {
 }
 
 
-def permitted_projects(role: UserRole, projects: frozenset[str], permission: Permission) -> frozenset[str] | None:
-    """Return the projects in which a user has a permission; None: in all. Whoever reads all projects may also monitor them."""
+def permitted_projects(
+    role: UserRole, projects: frozenset[str], permission: Permission
+) -> frozenset[str] | None:
+    """Return the projects in which a user has a permission; None: in all.
+
+    Whoever reads all projects may also monitor them.
+    """
     if permission is Permission.MONITOR:
         return None if permitted_projects(role, projects, Permission.VIEW) is None else frozenset()
     found = TABLE[role].get(permission)
@@ -83,7 +92,9 @@ class TokenRecord:
 class AuditRecord:
     """One change, or one attempt at it. ``user`` is verified, and empty for a failed login.
 
-    ``status``: of the HTTP answer; None for KeepStep's own changes, and if the server stopped before it answered."""
+    ``status``: of the HTTP answer; None for KeepStep's own changes, and if the server stopped
+    before it answered.
+    """
 
     at: float
     user: str

@@ -22,9 +22,12 @@ class UserLimits:
         """Return why a user with ``waiting`` jobs cannot add more; None if they can."""
         if waiting + added <= self.waiting_jobs:
             return None
-        remedy = "Lower sweep.max_parallel, cancel some jobs" if added > 1 else "Wait, cancel some jobs"
+        remedy = (
+            "Lower sweep.max_parallel, cancel some jobs" if added > 1 else "Wait, cancel some jobs"
+        )
         return (
-            f"user {user} would have {waiting + added} waiting jobs, and the limit is {self.waiting_jobs}. "
+            f"user {user} would have {waiting + added} waiting jobs, "
+            f"and the limit is {self.waiting_jobs}. "
             f"{remedy}, or ask an admin to raise the setting user_waiting_jobs"
         )
 
@@ -33,6 +36,7 @@ class UserLimits:
         if total_bytes <= self.storage_gb * GB:
             return None
         return (
-            f"user {user} would have {total_bytes / GB:g} GB of uploads, code and checkpoints, and the limit is {self.storage_gb:g} GB. "
+            f"user {user} would have {total_bytes / GB:g} GB of uploads, code and checkpoints, "
+            f"and the limit is {self.storage_gb:g} GB. "
             "Delete old jobs or uploads, or ask an admin to raise the setting user_storage_gb"
         )

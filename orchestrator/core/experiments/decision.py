@@ -22,7 +22,10 @@ class MemberObservation(NamedTuple):
 
 
 class MemberScore(NamedTuple):
-    """A member's newest value of the metric up to its rung. ``step``: None if it has none. ``value``: None also for NaN."""
+    """A member's newest value of the metric up to its rung.
+
+    ``step``: None if it has none. ``value``: None also for NaN.
+    """
 
     step: int | None
     value: float | None
@@ -30,9 +33,13 @@ class MemberScore(NamedTuple):
 
 @dataclass(frozen=True)
 class ExperimentView:
-    """The members that a rule may have to decide about. Its size does not grow with the set, except once per rung.
+    """The members that a rule may have to decide about.
 
-    ``scores`` (by number) and ``trials`` (by name) come from storage, so they arrive later. ``problem``: why that takes long."""
+    Its size does not grow with the set, except once per rung.
+
+    ``scores`` (by number) and ``trials`` (by name) come from storage, so they arrive later.
+    ``problem``: why that takes long.
+    """
 
     counts: dict[JobState, int]
     active: Sequence[MemberObservation] = ()
@@ -45,7 +52,10 @@ class ExperimentView:
 
 
 class MemberStart(NamedTuple):
-    """Make a job for a member. ``follows``: its job in the set that this one retries, whose checkpoint it starts from."""
+    """Make a job for a member.
+
+    ``follows``: its job in the set that this one retries, whose checkpoint it starts from.
+    """
 
     member: ExperimentMember
     spec: JobSpec
@@ -55,7 +65,10 @@ class MemberStart(NamedTuple):
 
 @dataclass
 class ExperimentDecision:
-    """One decision. The store saves it in one transaction, except for ``requests`` and ``kills``, which follow."""
+    """One decision.
+
+    The store saves it in one transaction, except for ``requests`` and ``kills``, which follow.
+    """
 
     state: ExperimentState
     members: list[ExperimentMember] = field(default_factory=list)  # that have changed

@@ -11,16 +11,24 @@ from keepstep.schemas import Findings, Line, Table
 
 def build_findings(verdict: str, message: str, **parts: Any) -> Findings:
     """``parts``: bars, tables, charts, notes and data."""
-    found = Findings(verdict=verdict, message=message, bars=[], tables=[], charts=[], notes=[], data={})
+    found = Findings(
+        verdict=verdict, message=message, bars=[], tables=[], charts=[], notes=[], data={}
+    )
     found.update(parts)  # type: ignore[typeddict-item]
     return found
 
 
 def build_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
-    return Table(title=title, columns=[*columns], rows=[[format_cell(value) for value in row] for row in rows])
+    return Table(
+        title=title,
+        columns=[*columns],
+        rows=[[format_cell(value) for value in row] for row in rows],
+    )
 
 
-def build_line(name: str, points: Iterable[tuple[float, float | None]], guide: bool = False) -> Line:
+def build_line(
+    name: str, points: Iterable[tuple[float, float | None]], guide: bool = False
+) -> Line:
     return Line(name=name, points=[(x, y, None, None) for x, y in points], guide=guide)
 
 

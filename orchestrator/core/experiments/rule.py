@@ -1,6 +1,7 @@
-"""Decides about one sweep or study: (set, its members, now) -> the set's new status and its moves. PURE.
+"""Decides about one sweep or study: (set, its members, now) -> the set's new status and its moves.
 
-Invariants: a set is final only after all its members are; a set that is suspended or held starts nothing; nothing depends on an event.
+PURE. Invariants: a set is final only after all its members are; a set that is suspended or held
+starts nothing; nothing depends on an event.
 """
 
 from __future__ import annotations
@@ -30,20 +31,32 @@ WORDS = {
 
 
 def decide_experiment(
-    job: Job, experiment: ExperimentView, parents: Mapping[str, AwaitedJob], hold: JobHold | None, now: float
+    job: Job,
+    experiment: ExperimentView,
+    parents: Mapping[str, AwaitedJob],
+    hold: JobHold | None,
+    now: float,
 ) -> tuple[Job, ExperimentDecision]:
     assert job.set_state is not None
     moves = ExperimentDecision(replace(job.set_state, counts=experiment.counts))
     if job.chain.awaits and job.desired is DesiredJobState.RUN:
-        step = chains.decide_chained_job(replace(job, state=_S.PENDING, suspended_at=None), parents, now)
+        step = chains.decide_chained_job(
+            replace(job, state=_S.PENDING, suspended_at=None), parents, now
+        )
         moves.events += step.events
         return step.job, moves
     if job.desired is DesiredJobState.CANCEL and moves.state.ending is None:
-        moves.state = replace(moves.state, ending=ExperimentOutcome(_S.CANCELLED, Reason.CANCELLED, ""))
+        moves.state = replace(
+            moves.state, ending=ExperimentOutcome(_S.CANCELLED, Reason.CANCELLED, "")
+        )
     if moves.state.ending is None:
         may_start = job.desired is DesiredJobState.RUN and hold is None
-        (sweep.advance_sweep if job.spec.sweep else study.advance_study)(job, experiment, moves, may_start, now)
-    moves.cancels = moves.state.ending is not None and not all(state.final for state in experiment.counts)
+        (sweep.advance_sweep if job.spec.sweep else study.advance_study)(
+            job, experiment, moves, may_start, now
+        )
+    moves.cancels = moves.state.ending is not None and not all(
+        state.final for state in experiment.counts
+    )
     state, reason, message = _status(job, experiment, moves, hold)
     if (state, reason) != (job.state, job.reason):
         moves.events.append(JobEvent(job.id, now, str(reason), message))
@@ -59,7 +72,9 @@ def decide_experiment(
     ), moves
 
 
-def _status(job: Job, experiment: ExperimentView, moves: ExperimentDecision, hold: JobHold | None) -> tuple[JobState, str, str]:
+def _status(
+    job: Job, experiment: ExperimentView, moves: ExperimentDecision, hold: JobHold | None
+) -> tuple[JobState, str, str]:
     ending = moves.state.ending
     counts = summarize_members(job, moves.state)
     if ending is not None and not moves.cancels:
@@ -76,11 +91,29 @@ def _status(job: Job, experiment: ExperimentView, moves: ExperimentDecision, hol
             reason = hold.reason
             text = f"suspended, because {hold.why}; {counts}; {hold.remedy}"
         if runs or _S.PENDING in experiment.counts:
-            return job.state, Reason.SUSPEND_REQUESTED, f"its members are saving their state; {counts}"
+            return (
+                job.state,
+                Reason.SUSPEND_REQUESTED,
+                f"its members are saving their state; {counts}",
+            )
         return _S.SUSPENDED, reason, text
-    first = None if runs else next((seen.job for seen in experiment.active if seen.job and not seen.job.state.final), None)
-    stuck = first is not None and first.reason not in (Reason.SUBMITTED, Reason.AT_RUNG, Reason.RESUMED)
-    why_stuck = f"{first.name}: {mark_source(first.message, first.message_source)}" if first and stuck else ""
+    first = (
+        None
+        if runs
+        else next(
+            (seen.job for seen in experiment.active if seen.job and not seen.job.state.final), None
+        )
+    )
+    stuck = first is not None and first.reason not in (
+        Reason.SUBMITTED,
+        Reason.AT_RUNG,
+        Reason.RESUMED,
+    )
+    why_stuck = (
+        f"{first.name}: {mark_source(first.message, first.message_source)}"
+        if first and stuck
+        else ""
+    )
     text = "; ".join(filter(None, (counts, why_stuck, experiment.problem)))
     if job.started_at is None and not experiment.counts.keys() - {_S.PENDING}:
         return _S.PENDING, first.reason if first else Reason.SUBMITTED, text
@@ -89,8 +122,17 @@ def _status(job: Job, experiment: ExperimentView, moves: ExperimentDecision, hol
 
 def summarize_members(job: Job, state: ExperimentState) -> str:
     """Return "27 members: 8 running, 3 suspended, 16 not started"."""
-    counts = {word: sum(state.counts.get(each, 0) for each in states) for word, states in WORDS.items()}
+    counts = {
+        word: sum(state.counts.get(each, 0) for each in states) for word, states in WORDS.items()
+    }
     if job.spec.sweep:
         counts["not started"] = state.total - state.started
-    noun = f"{state.total:,} member{'s' * (state.total > 1)}" if job.spec.sweep else f"up to {state.total} trials"
-    return f"{noun}: {', '.join(f'{count:,} {word}' for word, count in counts.items() if count) or 'starting'}"
+    noun = (
+        f"{state.total:,} member{'s' * (state.total > 1)}"
+        if job.spec.sweep
+        else f"up to {state.total} trials"
+    )
+    return (
+        f"{noun}: "
+        f"{', '.join(f'{count:,} {word}' for word, count in counts.items() if count) or 'starting'}"
+    )

@@ -18,13 +18,24 @@ from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.sweep_values import member_values
 
 CURVES = 8
-VERDICTS = {JobState.SUCCEEDED: "complete", JobState.FAILED: "unknown", JobState.CANCELLED: "unknown"}
+VERDICTS = {
+    JobState.SUCCEEDED: "complete",
+    JobState.FAILED: "unknown",
+    JobState.CANCELLED: "unknown",
+}
 
 
 def sweep_findings(
-    job: Job, ranked: Sequence[MemberObservation], curves: Mapping[str, TrialCurve], costs: Mapping[str, LedgerTotals], currency: str | None
+    job: Job,
+    ranked: Sequence[MemberObservation],
+    curves: Mapping[str, TrialCurve],
+    costs: Mapping[str, LedgerTotals],
+    currency: str | None,
 ) -> Findings:
-    """``ranked``: the best members, in order. ``curves``: of the metric, by member's name. ``costs``: by id, also of the sweep."""
+    """``ranked``: the best members, in order.
+
+    ``curves``: of the metric, by member's name. ``costs``: by id, also of the sweep.
+    """
     sweep = job.spec.sweep
     state = job.set_state
     assert sweep is not None
@@ -43,31 +54,68 @@ def sweep_findings(
         for m in members
     ]
     title = "Members, the best first" if metric else "Members"
-    direction = [f"A {'higher' if each.goal == 'maximize' else 'lower'} {each.name} is better." for each in [sweep.metric] if each]
-    notes = direction + [f"The table shows the first {len(ranked):,} of {state.started:,} members."] * (len(ranked) < state.started)
+    direction = [
+        f"A {'higher' if each.goal == 'maximize' else 'lower'} {each.name} is better."
+        for each in [sweep.metric]
+        if each
+    ]
+    notes = direction + [
+        f"The table shows the first {len(ranked):,} of {state.started:,} members."
+    ] * (len(ranked) < state.started)
     if job.parent:
-        notes.append(f"The totals of steps and cost leave out {job.parent}, which this sweep retries.")
+        notes.append(
+            f"The totals of steps and cost leave out {job.parent}, which this sweep retries."
+        )
     if sweep.halving and (steps := [f"{step:,}" for step in list_rung_steps(job) if step]):
-        full = state.total * ((job.spec.success.steps or 0) - (job.origin.step if job.origin else 0))
-        notes.append(f"Halving compares the members at step {', '.join(steps)}, and 1 in {sweep.halving.factor} goes on, rounded up.")
-        notes.append(f"It has run {costs[job.id].steps:,.0f} steps, {share(costs[job.id].steps / max(1, full))} of a full sweep.")
-    lines = [build_line(name, ((point.step, point.value) for point in curve)) for name, curve in curves.items() if curve]
-    best = next((member for member in members if state.best and member["job_id"] == state.best.job_id), None)
+        full = state.total * (
+            (job.spec.success.steps or 0) - (job.origin.step if job.origin else 0)
+        )
+        notes.append(
+            f"Halving compares the members at step {', '.join(steps)}, "
+            f"and 1 in {sweep.halving.factor} goes on, rounded up."
+        )
+        notes.append(
+            f"It has run {costs[job.id].steps:,.0f} steps, "
+            f"{share(costs[job.id].steps / max(1, full))} of a full sweep."
+        )
+    lines = [
+        build_line(name, ((point.step, point.value) for point in curve))
+        for name, curve in curves.items()
+        if curve
+    ]
+    best = next(
+        (member for member in members if state.best and member["job_id"] == state.best.job_id), None
+    )
     return build_findings(
         VERDICTS.get(job.state, "running"),
         f"{job.message.rstrip('.')}.",
         notes=notes,
-        tables=[build_table(title, ["member", *sweep.parameters, *metric, "step", "state", "cost"], rows)],
-        charts=[Chart(title=f"{name} of the best members", x="step", y=name, lines=lines) for name in metric if lines],
+        tables=[
+            build_table(
+                title, ["member", *sweep.parameters, *metric, "step", "state", "cost"], rows
+            )
+        ],
+        charts=[
+            Chart(title=f"{name} of the best members", x="step", y=name, lines=lines)
+            for name in metric
+            if lines
+        ],
         data={"best": best, "members": members, "steps": round(costs[job.id].steps)},
     )
 
 
-def _member(sweep: Job, seen: MemberObservation, costs: Mapping[str, LedgerTotals]) -> dict[str, Any]:
+def _member(
+    sweep: Job, seen: MemberObservation, costs: Mapping[str, LedgerTotals]
+) -> dict[str, Any]:
     assert sweep.spec.sweep is not None
     member, job = seen
     state = "deleted" if job is None else job.state.value
-    if job is not None and job.stop_at is not None and member.score is not None and member.rung < (sweep.set_state or member).rung:
+    if (
+        job is not None
+        and job.stop_at is not None
+        and member.score is not None
+        and member.rung < (sweep.set_state or member).rung
+    ):
         state = "not promoted"
     elif job is not None and is_paused_at_rung(job):
         state = "at its rung"

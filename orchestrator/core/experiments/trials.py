@@ -52,7 +52,9 @@ class ClusterReliability:
 
     @property
     def failures_per_node_hour(self) -> float:
-        """The mean of a gamma prior that is worth one failure, so that a young cluster gets a published rate."""
+        """The mean of a gamma prior that is worth one failure, so that a young cluster gets a
+        published rate.
+        """
         return (self.failures + 1) / (self.node_hours + PRIOR_NODE_HOURS)
 
     def seconds_between_failures(self, nodes: int) -> float:
@@ -60,16 +62,24 @@ class ClusterReliability:
 
     @property
     def note(self) -> str:
-        seen = f"{self.failures} failure{'s' * (self.failures != 1)} in {self.node_hours:,.1f} node hours of the last 30 days"
+        seen = (
+            f"{self.failures} failure{'s' * (self.failures != 1)} in {self.node_hours:,.1f} node "
+            "hours of the last 30 days"
+        )
         rate = f"one failure in {1 / self.failures_per_node_hour:,.0f} node hours"
-        return f"This cluster had {seen}. Together with a published rate, which counts as one failure, KeepStep expects {rate}."
+        return (
+            f"This cluster had {seen}. Together with a published rate, "
+            f"which counts as one failure, KeepStep expects {rate}."
+        )
 
 
 @dataclass(frozen=True)
 class TrialResult:
-    """``attempt``: the newest with timed steps. ``curve``: of the study's metric. ``logs``: by generation and rank.
+    """``attempt``: the newest with timed steps.
 
-    While the trial runs, only the first three are filled in."""
+    ``curve``: of the study's metric. ``logs``: by generation and rank. While the trial runs, only
+    the first three are filled in.
+    """
 
     job: Job
     attempt: Attempt | None = None
@@ -105,12 +115,23 @@ class TrialResult:
         """The price of its nodes; None unless all have one."""
         cost = self.totals.cost()
         held_s = self.totals.held_s
-        return cost / held_s * HOUR if cost is not None and held_s and not self.totals.missing_prices else None
+        return (
+            cost / held_s * HOUR
+            if cost is not None and held_s and not self.totals.missing_prices
+            else None
+        )
 
     @property
     def recovery_s(self) -> float | None:
         """How long it took to recover from the study's kill."""
-        return next((each.recovery_seconds for each in self.incidents if each.drill and each.recovery_seconds is not None), None)
+        return next(
+            (
+                each.recovery_seconds
+                for each in self.incidents
+                if each.drill and each.recovery_seconds is not None
+            ),
+            None,
+        )
 
     @property
     def recovery_failed(self) -> bool:
@@ -119,24 +140,45 @@ class TrialResult:
 
     @property
     def failure(self) -> str | None:
-        """Why an ended trial is of no use. A shell script may fail after the last step, because the trial's end skips code."""
+        """Why an ended trial is of no use.
+
+        A shell script may fail after the last step, because the trial's end skips code.
+        """
         job = self.job
-        is_whole = job.spec.trial is not None and (job.best_step or 0) >= self.first_step + job.spec.trial.steps
-        if job.spec.trial and not job.best_step and job.started_at and job.state is not JobState.FAILED:
+        is_whole = (
+            job.spec.trial is not None
+            and (job.best_step or 0) >= self.first_step + job.spec.trial.steps
+        )
+        if (
+            job.spec.trial
+            and not job.best_step
+            and job.started_at
+            and job.state is not JobState.FAILED
+        ):
             remedy = "Call `run.restore` and `run.step`, or add KeepStep's callback."
-            return f"{job.name} reported no step{' within timeouts.start_s' * (job.state is JobState.CANCELLED)}. {remedy}"
+            return (
+                f"{job.name} reported no "
+                f"step{' within timeouts.start_s' * (job.state is JobState.CANCELLED)}. {remedy}"
+            )
         if job.state is JobState.SUCCEEDED or (job.state is JobState.FAILED and is_whole):
             return None
         if job.reason == Reason.RUN_TIMEOUT:
-            return f"{job.name} reached the study's time limit at step {job.best_step or 0}. Raise --minutes, or lower --steps."
+            return (
+                f"{job.name} reached the study's time limit at step {job.best_step or 0}. "
+                "Raise --minutes, or lower --steps."
+            )
         message = mark_source(job.message, job.message_source).rstrip(".")
         return f"{job.name} ended as {job.state}: {message}. Run `keepstep get {job.id}` for more."
 
 
 @dataclass(frozen=True)
 class TrialTiming:
-    """``step_s``: includes snapshots and evaluation. ``start_s``: from getting its nodes to the end of the first step, without preparing
-    them. ``parts``: of a typical rank. ``communication``, ``data_wait``: shares of a step; None if KeepStep cannot measure them."""
+    """``step_s``: includes snapshots and evaluation.
+
+    ``start_s``: from getting its nodes to the end of the first step, without preparing them.
+    ``parts``: of a typical rank. ``communication``, ``data_wait``: shares of a step; None if
+    KeepStep cannot measure them.
+    """
 
     step_s: float
     start_s: float
@@ -163,7 +205,10 @@ class TrialNeededError(Exception):
 
 @dataclass(frozen=True)
 class StudyContext:
-    """What a study works with. ``planned``: the specs of all trials that it may need, by name. ``spec`` is that of the study."""
+    """What a study works with.
+
+    ``planned``: the specs of all trials that it may need, by name. ``spec`` is that of the study.
+    """
 
     spec: JobSpec
     planned: Mapping[str, JobSpec]
@@ -176,9 +221,15 @@ class StudyContext:
         return self.spec.study
 
     def run(self, name: str, **trial: Any) -> TrialResult:
-        """Return an ended trial. Raises Needs until then. ``trial``: changes to that section of its spec."""
+        """Return an ended trial.
+
+        Raises Needs until then. ``trial``: changes to that section of its spec.
+        """
         if name not in self.ended:
-            raise TrialNeededError(name, with_changes(self.planned[name], {"trial": trial}) if trial else self.planned[name])
+            raise TrialNeededError(
+                name,
+                with_changes(self.planned[name], {"trial": trial}) if trial else self.planned[name],
+            )
         return self.ended[name]
 
 
@@ -188,25 +239,42 @@ def study_name(spec: JobSpec, study: Study) -> str:
 
 
 def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
-    """Return ``spec`` as a short run under the name NAME-KIND-``name``. ``trial``: more fields of that section. Raises InvalidSpec.
+    """Return ``spec`` as a short run under the name NAME-KIND-``name``.
 
-    The trial keeps its number of ranks, survives NaN, need not finish the job's work, and stays out of the job's storage."""
+    ``trial``: more fields of that section. Raises InvalidSpec. The trial keeps its number of ranks,
+    survives NaN, need not finish the job's work, and stays out of the job's storage.
+    """
     snapshots = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
     checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=snapshots)
-    plain: dict[str, Any] = {"study": None, "after": (), "max_cost": None, "success": Success(), "outputs": {}, "checkpoint": checkpoint}
+    plain: dict[str, Any] = {
+        "study": None,
+        "after": (),
+        "max_cost": None,
+        "success": Success(),
+        "outputs": {},
+        "checkpoint": checkpoint,
+    }
     changes = {
         "name": member_name(spec, f"{study.kind}-{name}"),
         "trial": {"steps": study.steps, "seed": study.seed, **trial},
         "resources": {"min_nodes": None, "spare_nodes": 0},
-        "restart": {"stop_on_nan": False, "max_infrastructure": max(spec.restart.max_infrastructure, RESTARTS)},
-        "restart.max_user_errors": 0 if spec.restart.max_user_errors == "auto" else spec.restart.max_user_errors,
+        "restart": {
+            "stop_on_nan": False,
+            "max_infrastructure": max(spec.restart.max_infrastructure, RESTARTS),
+        },
+        "restart.max_user_errors": 0
+        if spec.restart.max_user_errors == "auto"
+        else spec.restart.max_user_errors,
         "timeouts.run_hours": study.minutes / 60,
     }
     return with_changes(spec.model_copy(update=plain), changes)
 
 
 def measure_timing(trial: TrialResult) -> TrialTiming:
-    """Return the speed of a trial, also if its time ran out or it was stopped at the target. Raises Unusable."""
+    """Return the speed of a trial, also if its time ran out or it was stopped at the target.
+
+    Raises Unusable.
+    """
     job = trial.job
     times = [rank.times for rank in trial.ranks if rank.times and rank.times.steps >= FEWEST_TIMED]
     was_stopped = job.reason == Reason.RUN_TIMEOUT or job.is_at_target
@@ -216,8 +284,16 @@ def measure_timing(trial: TrialResult) -> TrialTiming:
     times = [one for one in times if one.communication is not None] or times
     steps = [step for step in map(mean_step, times) if step]
     if not steps:
-        raise UnusableTrialError(f"{job.name} ended at step {job.best_step}, too early to measure its speed. Let the script train longer.")
-    parts = MeanStep(*(median(getattr(step, name) for step in steps) for name in ("seconds", "data_wait", "communication", "checkpoint")))
+        raise UnusableTrialError(
+            f"{job.name} ended at step {job.best_step}, too early to measure its speed. "
+            "Let the script train longer."
+        )
+    parts = MeanStep(
+        *(
+            median(getattr(step, name) for step in steps)
+            for name in ("seconds", "data_wait", "communication", "checkpoint")
+        )
+    )
     seconds = trial.totals.seconds
     attempts = max(1, job.attempt)
     return TrialTiming(
@@ -225,8 +301,12 @@ def measure_timing(trial: TrialResult) -> TrialTiming:
         start_s=(seconds.get(Bucket.STARTUP, 0.0) + seconds.get(Bucket.FIRST_STEP, 0.0)) / attempts,
         end_s=0.0 if was_stopped else seconds.get(Bucket.ENDING, 0.0) / attempts,
         parts=parts,
-        communication=None if any(one.communication is None for one in times) else parts.communication / parts.seconds,
-        data_wait=None if any(one.data_wait is None for one in times) else parts.data_wait / parts.seconds,
+        communication=None
+        if any(one.communication is None for one in times)
+        else parts.communication / parts.seconds,
+        data_wait=None
+        if any(one.data_wait is None for one in times)
+        else parts.data_wait / parts.seconds,
     )
 
 
@@ -250,7 +330,10 @@ class MedianRange(NamedTuple):
     def in_words(self, text: Callable[[float], str | None]) -> str:
         """Return "12 s (11 to 14)". The ends name their units only if one differs."""
         value, low, high = (str(text(each)) for each in self)
-        if len({each.partition(" ")[2] for each in (value, low, high)}) == 1 and value.count(" ") <= 1:
+        if (
+            len({each.partition(" ")[2] for each in (value, low, high)}) == 1
+            and value.count(" ") <= 1
+        ):
             low = low.partition(" ")[0]
             high = high.partition(" ")[0]
         return value if low == high else f"{value} ({low} to {high})"
@@ -268,5 +351,12 @@ def total_steps(spec: JobSpec, study: Study, first_step: int) -> int | None:
 
 def flatten_row(row: Mapping[str, Any]) -> dict[str, Any]:
     """Return a row for JSON, in which each spread is three fields: NAME, NAME_low and NAME_high."""
-    ends = {f"{name}_{end}": getattr(one, end) for name, one in row.items() if isinstance(one, MedianRange) for end in ("low", "high")}
-    return {name: one.value if isinstance(one, MedianRange) else one for name, one in row.items()} | ends
+    ends = {
+        f"{name}_{end}": getattr(one, end)
+        for name, one in row.items()
+        if isinstance(one, MedianRange)
+        for end in ("low", "high")
+    }
+    return {
+        name: one.value if isinstance(one, MedianRange) else one for name, one in row.items()
+    } | ends

@@ -1,4 +1,8 @@
-"""Says what limits the speed of a job, and what to try next, from the recent step times of its ranks. PURE."""
+"""Says what limits the speed of a job, and what to try next, from the recent step times of its
+ranks.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,10 @@ from orchestrator.core.model.entities import Attempt
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import RankReport
 
-USE_ALL_GPUS = "Lower resources.gpus_per_node, or give each GPU work: check processes_per_node and the device that each rank uses."
+USE_ALL_GPUS = (
+    "Lower resources.gpus_per_node, or give each GPU work: "
+    "check processes_per_node and the device that each rank uses."
+)
 
 
 class BottleneckKind(StrEnum):
@@ -38,7 +45,10 @@ THRESHOLDS = {
 
 @dataclass(frozen=True)
 class BottleneckVerdict:
-    """``share``: the part of each step that it takes, from 0 to 1. ``rank`` and ``node`` (its name) are set for a slow rank."""
+    """``share``: the part of each step that it takes, from 0 to 1.
+
+    ``rank`` and ``node`` (its name) are set for a slow rank.
+    """
 
     kind: BottleneckKind
     message: str
@@ -50,7 +60,10 @@ class BottleneckVerdict:
 
 @dataclass(frozen=True)
 class MeanStep:
-    """The mean step of a rank in seconds, without evaluation and compilation. Parts that are not measured are 0."""
+    """The mean step of a rank in seconds, without evaluation and compilation.
+
+    Parts that are not measured are 0.
+    """
 
     seconds: float
     data_wait: float
@@ -59,7 +72,10 @@ class MeanStep:
 
     @property
     def own_work(self) -> float:
-        """Loading and computing. All ranks have the same step time, but a slow one has more work of its own."""
+        """Loading and computing.
+
+        All ranks have the same step time, but a slow one has more work of its own.
+        """
         return max(0.0, self.seconds - self.communication - self.checkpoint)
 
     @property
@@ -69,15 +85,28 @@ class MeanStep:
 
 def mean_step(times: StepTimes | None) -> MeanStep | None:
     """Return the mean step, or None if no step was measured."""
-    if times is None or times.steps <= 0 or (seconds := times.seconds - times.between_steps - times.compile) <= 0:
+    if (
+        times is None
+        or times.steps <= 0
+        or (seconds := times.seconds - times.between_steps - times.compile) <= 0
+    ):
         return None
-    return MeanStep(*((part or 0.0) / times.steps for part in (seconds, times.data_wait, times.communication, times.checkpoint)))
+    return MeanStep(
+        *(
+            (part or 0.0) / times.steps
+            for part in (seconds, times.data_wait, times.communication, times.checkpoint)
+        )
+    )
 
 
 def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict:
     """Return the verdict on the last minutes in which ``attempt`` trained."""
     ranks = [rank for rank in attempt.ranks if not rank.serves] if attempt else []
-    times = [rank.recent_times for rank in ranks if rank.recent_times and rank.recent_times.steps >= ENOUGH_STEPS]
+    times = [
+        rank.recent_times
+        for rank in ranks
+        if rank.recent_times and rank.recent_times.steps >= ENOUGH_STEPS
+    ]
     steps = [step for step in map(mean_step, times) if step]
     if not steps or len(steps) < len(ranks):
         return _too_few_steps(ranks)
@@ -86,10 +115,16 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict
     sees_waits = all(one.communication is not None for one in times)
     # Slow data on a few ranks shows as a slow rank, but only if we see the others wait.
     data_wait = (median_low if sees_waits else max)([step.data_wait for step in steps])
-    losses = [_data(data_wait / seconds, spec), _checkpoint(max(step.checkpoint for step in steps) / seconds, spec)]
+    losses = [
+        _data(data_wait / seconds, spec),
+        _checkpoint(max(step.checkpoint for step in steps) / seconds, spec),
+    ]
     if sees_waits and len(ranks) > 1:
         # The rank that arrives last waits only for the network.
-        losses += [_communication(min(step.communication for step in steps) / seconds), _slow_rank(ranks, steps, seconds)]
+        losses += [
+            _communication(min(step.communication for step in steps) / seconds),
+            _slow_rank(ranks, steps, seconds),
+        ]
     found = [loss for loss in losses if (loss.share or 0.0) >= THRESHOLDS[loss.kind]]
     if found:
         return max(found, key=lambda loss: loss.share or 0.0)
@@ -98,7 +133,9 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict
     if not sees_waits:
         return _missing_signal_verdict("communication", select_advice(spec).measure_communication)
     share = min(1.0, median(step.compute for step in steps) / seconds)
-    message = f"Computing takes {format_percent(share)} of each step. Little time is lost to waiting."
+    message = (
+        f"Computing takes {format_percent(share)} of each step. Little time is lost to waiting."
+    )
     return BottleneckVerdict(BottleneckKind.COMPUTE, message, _advise_on_size(attempt, spec), share)
 
 
@@ -117,13 +154,22 @@ def _data(share: float, spec: JobSpec) -> BottleneckVerdict:
 
 
 def _communication(share: float) -> BottleneckVerdict:
-    advice = "Exchange gradients less often: use larger batches, or accumulate gradients under no_sync()."
-    advice += " If batches differ in length, balance them first: ranks that take turns at being late look the same."
+    advice = (
+        "Exchange gradients less often: use larger batches, "
+        "or accumulate gradients under no_sync()."
+    )
+    advice += (
+        " If batches differ in length, balance them first: "
+        "ranks that take turns at being late look the same."
+    )
     return _loss(BottleneckKind.COMMUNICATION, "Communication between ranks", share, advice)
 
 
 def _checkpoint(share: float, spec: JobSpec) -> BottleneckVerdict:
-    advice = "Save less often: check checkpoint.every_steps, checkpoint.every_seconds and the script's own saves."
+    advice = (
+        "Save less often: check checkpoint.every_steps, checkpoint.every_seconds and the "
+        "script's own saves."
+    )
     if spec.checkpoint.snapshot_every_steps != "auto":
         advice = "Set checkpoint.snapshot_every_steps to auto, which keeps snapshots near 1 %."
     return _loss(BottleneckKind.CHECKPOINT, "Saving the training state", share, advice)
@@ -131,39 +177,56 @@ def _checkpoint(share: float, spec: JobSpec) -> BottleneckVerdict:
 
 def _loss(kind: BottleneckKind, subject: str, share: float, advice: str) -> BottleneckVerdict:
     share = min(1.0, share)
-    return BottleneckVerdict(kind, f"{subject} takes {format_percent(share)} of each step.", advice, share)
+    return BottleneckVerdict(
+        kind, f"{subject} takes {format_percent(share)} of each step.", advice, share
+    )
 
 
-def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: float) -> BottleneckVerdict:
+def _slow_rank(
+    ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: float
+) -> BottleneckVerdict:
     rank, slow = max(zip(ranks, steps, strict=True), key=lambda pair: pair[1].own_work)
     others = [step for step in steps if step is not slow]
     usual = median_low(step.own_work for step in others)
     # A barrier in the script looks like work. So the others must also be seen to wait.
-    late = min(slow.own_work - usual, median(step.communication for step in others) - slow.communication)
+    late = min(
+        slow.own_work - usual, median(step.communication for step in others) - slow.communication
+    )
     share = min(1.0, late / seconds)
     node = rank.place.label
     message = (
-        f"Rank {rank.rank} on node {node} needs {format_duration(slow.own_work)} per step, and a typical rank {format_duration(usual)}. "
+        f"Rank {rank.rank} on node {node} needs {format_duration(slow.own_work)} per step, "
+        f"and a typical rank {format_duration(usual)}. "
     )
     message += f"Waiting for it takes {format_percent(share)} of each step."
-    advice = f"Unless your script gives this rank more work, check its node: `keepstep node get {node}`."
+    advice = (
+        f"Unless your script gives this rank more work, check its node: `keepstep node get {node}`."
+    )
     if slow.data_wait - median_low(step.data_wait for step in others) > late / 2:
-        advice = f"This rank waits longer for data. Check the disk and the free CPUs of node {node}."
+        advice = (
+            f"This rank waits longer for data. Check the disk and the free CPUs of node {node}."
+        )
     return BottleneckVerdict(BottleneckKind.SLOW_RANK, message, advice, share, rank.rank, node)
 
 
 def _too_few_steps(ranks: Sequence[RankReport]) -> BottleneckVerdict:
     if not ranks:
-        return BottleneckVerdict(BottleneckKind.UNKNOWN, "No rank has started, so there are no step times.", "")
+        return BottleneckVerdict(
+            BottleneckKind.UNKNOWN, "No rank has started, so there are no step times.", ""
+        )
     if not any(rank.step or rank.recent_times for rank in ranks):
         return BottleneckVerdict(
-            BottleneckKind.UNKNOWN, "The script has reported no steps.", "Make sure that it calls run.step() in each step."
+            BottleneckKind.UNKNOWN,
+            "The script has reported no steps.",
+            "Make sure that it calls run.step() in each step.",
         )
     return BottleneckVerdict(BottleneckKind.UNKNOWN, "Too few steps were measured.", "")
 
 
 def _missing_signal_verdict(signal: str, advice: str) -> BottleneckVerdict:
-    message = f"KeepStep cannot see how long this script waits for {signal}. Nothing else stands out."
+    message = (
+        f"KeepStep cannot see how long this script waits for {signal}. Nothing else stands out."
+    )
     return BottleneckVerdict(BottleneckKind.UNKNOWN, message, advice)
 
 

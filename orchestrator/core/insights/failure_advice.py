@@ -13,7 +13,10 @@ USER_CLASSES = (FailureClass.USER, FailureClass.OUT_OF_MEMORY)
 
 
 def advise_after_failure(job: Job) -> str | None:
-    """Return advice that ends with the command to run, or None. A member gets none, because you retry its whole sweep or study."""
+    """Return advice that ends with the command to run, or None.
+
+    A member gets none, because you retry its whole sweep or study.
+    """
     if job.state is not JobState.FAILED or job.member_of:
         return None
     retry = f"keepstep retry {job.id}"
@@ -22,7 +25,10 @@ def advise_after_failure(job: Job) -> str | None:
     if job.reason == Reason.RUN_TIMEOUT:
         return f"To give the job all of `timeouts.run_hours` again, run `{retry}`"
     if job.reason == Reason.INTERNAL_ERROR:
-        return f"Report this bug with the traceback from `keepstep incidents {job.id} --json`. To try again, run `{retry}`"
+        return (
+            f"Report this bug with the traceback from `keepstep incidents {job.id} --json`. "
+            f"To try again, run `{retry}`"
+        )
     if not _is_user_error(job):
         return None
     fix = "Fix the error. If it is in the job spec, add `--set FIELD=VALUE`."

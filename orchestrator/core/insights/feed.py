@@ -67,11 +67,19 @@ NOTABLE: dict[str, NotableReason] = {
     EventReason.REPLICAS_DIFFER: NotableReason(FeedTopic.WARNINGS, FeedTone.BAD, "Replicas differ"),
     EventReason.SLOWDOWN: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Slowdown"),
     EventReason.LONG_PAUSE: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Long pause"),
-    EventReason.CHECKPOINT_FAILED: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Save failed"),
-    EventReason.CHECKPOINT_UNVERIFIED: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Restore test failed"),
-    EventReason.STATE_UNUSABLE: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "State unusable"),
+    EventReason.CHECKPOINT_FAILED: NotableReason(
+        FeedTopic.WARNINGS, FeedTone.WARNING, "Save failed"
+    ),
+    EventReason.CHECKPOINT_UNVERIFIED: NotableReason(
+        FeedTopic.WARNINGS, FeedTone.WARNING, "Restore test failed"
+    ),
+    EventReason.STATE_UNUSABLE: NotableReason(
+        FeedTopic.WARNINGS, FeedTone.WARNING, "State unusable"
+    ),
     EventReason.COST_WARNING: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Cost warning"),
-    Reason.COST_LIMIT_REACHED: NotableReason(FeedTopic.WARNINGS, FeedTone.BAD, "Cost limit reached"),
+    Reason.COST_LIMIT_REACHED: NotableReason(
+        FeedTopic.WARNINGS, FeedTone.BAD, "Cost limit reached"
+    ),
     Reason.SECRETS_LOCKED: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Secrets locked"),
     NodeReason.CONDITION_BEGAN: NotableReason(FeedTopic.NODES, FeedTone.WARNING, "Node problem"),
     NodeReason.LOST: NotableReason(FeedTopic.NODES, FeedTone.BAD, "Node lost"),
@@ -84,15 +92,24 @@ NOTABLE: dict[str, NotableReason] = {
 ENDED_BY: dict[str, str] = {
     EventReason.SAVING_OVERDUE: EventReason.SAVING_RESUMED,
     EventReason.CHECKPOINT_FAILED: EventReason.CHECKPOINT_COMMITTED,
-    **dict.fromkeys((EventReason.FAILURE, Reason.GROUP_LOST, Reason.UNREACHABLE), EventReason.RECOVERED),
+    **dict.fromkeys(
+        (EventReason.FAILURE, Reason.GROUP_LOST, Reason.UNREACHABLE), EventReason.RECOVERED
+    ),
 }
-TROUBLE = [str(reason) for reason, notable in NOTABLE.items() if notable.tone in (FeedTone.WARNING, FeedTone.BAD)]
+TROUBLE = [
+    str(reason)
+    for reason, notable in NOTABLE.items()
+    if notable.tone in (FeedTone.WARNING, FeedTone.BAD)
+]
 OVERVIEW_ROWS = 15
 
 
 @dataclass(frozen=True)
 class FeedItem:
-    """An event of a job, of a node, or (without ``name``) of the cluster. ``state``: the job's state now. ``actor``: only for nodes."""
+    """An event of a job, of a node, or (without ``name``) of the cluster.
+
+    ``state``: the job's state now. ``actor``: only for nodes.
+    """
 
     id: int
     at: float
@@ -112,7 +129,10 @@ class FeedItem:
 
 @dataclass(frozen=True)
 class FeedCounts:
-    """``ended``: jobs by final state. ``events``: notable events of jobs by reason. ``nodes``: how many had trouble or were taken out."""
+    """``ended``: jobs by final state.
+
+    ``events``: notable events of jobs by reason. ``nodes``: how many had trouble or were taken out.
+    """
 
     ended: dict[str, int]
     events: dict[str, int]
@@ -127,18 +147,30 @@ def list_topic_reasons(*topics: FeedTopic) -> list[str]:
 
 
 def rank_overview(newest: Sequence[FeedItem]) -> list[FeedItem]:
-    """Return the trouble that matters most first. ``newest``: one item per job and reason, and up to two per reason of nodes."""
+    """Return the trouble that matters most first.
+
+    ``newest``: one item per job and reason, and up to two per reason of nodes.
+    """
     times = {(item.job_id, item.reason): item.at for item in newest}
 
     def is_over(item: FeedItem) -> bool:
-        trains_again = NOTABLE[item.reason].topic is FeedTopic.FAILURES and item.state in (JobState.RUNNING, JobState.SUCCEEDED)
+        trains_again = NOTABLE[item.reason].topic is FeedTopic.FAILURES and item.state in (
+            JobState.RUNNING,
+            JobState.SUCCEEDED,
+        )
         has_ended = times.get((item.job_id, ENDED_BY.get(item.reason, "")), 0.0) > item.at
         # An unreachable job keeps its state.
         return item.is_over or has_ended or (trains_again and item.reason != Reason.UNREACHABLE)
 
     def order(item: FeedItem) -> tuple[float, ...]:
         is_final = item.state is not None and item.state.final
-        return item.is_over, item.job_id is None, NOTABLE[item.reason].tone is not FeedTone.BAD, is_final, -item.at
+        return (
+            item.is_over,
+            item.job_id is None,
+            NOTABLE[item.reason].tone is not FeedTone.BAD,
+            is_final,
+            -item.at,
+        )
 
     items = [replace(item, is_over=is_over(item)) for item in newest if item.reason in TROUBLE]
     return sorted(items, key=order)[:OVERVIEW_ROWS]

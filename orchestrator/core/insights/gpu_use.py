@@ -1,6 +1,7 @@
-"""Says which job holds which GPU, which GPUs stay idle, and which samples of their use are kept. PURE.
+"""Says which job holds which GPU, which GPUs stay idle, and which samples of their use are kept.
 
-Invariant: only a measurement makes a GPU idle. One without a reading, or whose job is in doubt, is not.
+PURE. Invariant: only a measurement makes a GPU idle. One without a reading, or whose job is in
+doubt, is not.
 """
 
 from __future__ import annotations
@@ -57,33 +58,62 @@ def assign_jobs(usage: Mapping[str, Usage], world: ClusterView) -> dict[str, Usa
             continue
         held = {place.node_id for place in attempt.nodes}
         for rank in attempt.ranks:
-            if rank.local_rank == 0 and rank.node_id in held and rank.node_id in usage and rank.node_id in nodes:
-                gpus = _select_gpus(usage[rank.node_id].gpus, nodes[rank.node_id], attempt.gpus_per_node, rank.node_gpus)
+            if (
+                rank.local_rank == 0
+                and rank.node_id in held
+                and rank.node_id in usage
+                and rank.node_id in nodes
+            ):
+                gpus = _select_gpus(
+                    usage[rank.node_id].gpus,
+                    nodes[rank.node_id],
+                    attempt.gpus_per_node,
+                    rank.node_gpus,
+                )
                 owners |= {(rank.node_id, gpu.index): attempt.job_id for gpu in gpus}
     return {
-        node_id: replace(sample, gpus=tuple(replace(gpu, job_id=owners.get((node_id, gpu.index))) for gpu in sample.gpus))
+        node_id: replace(
+            sample,
+            gpus=tuple(
+                replace(gpu, job_id=owners.get((node_id, gpu.index))) for gpu in sample.gpus
+            ),
+        )
         for node_id, sample in usage.items()
     }
 
 
-def _select_gpus(seen: Sequence[GpuUsage], node: Node, count: int, names: Sequence[str]) -> Sequence[GpuUsage]:
-    """Return the GPUs of a job that holds ``count`` of them. ``names``: numbers, UUIDs or the starts of UUIDs."""
+def _select_gpus(
+    seen: Sequence[GpuUsage], node: Node, count: int, names: Sequence[str]
+) -> Sequence[GpuUsage]:
+    """Return the GPUs of a job that holds ``count`` of them.
+
+    ``names``: numbers, UUIDs or the starts of UUIDs.
+    """
     if count == node.gpus == len(seen):
         return seen
     uuids = tuple(name for name in names if name.startswith("GPU-"))
     # The driver may renumber the others when a GPU disappears.
     numbers = names if len(seen) >= node.gpus else ()
-    return [gpu for gpu in seen if str(gpu.index) in numbers or (gpu.uuid or "").startswith(uuids)][:count]
+    return [gpu for gpu in seen if str(gpu.index) in numbers or (gpu.uuid or "").startswith(uuids)][
+        :count
+    ]
 
 
-def track_unused_gpus(since: Mapping[HeldGpu, float], usage: Mapping[str, Usage], world: ClusterView, now: float) -> dict[HeldGpu, float]:
-    """Return since when each unused GPU of a running job has been unused. ``since``: the last result. ``usage``: from ``assign_jobs``."""
+def track_unused_gpus(
+    since: Mapping[HeldGpu, float], usage: Mapping[str, Usage], world: ClusterView, now: float
+) -> dict[HeldGpu, float]:
+    """Return since when each unused GPU of a running job has been unused.
+
+    ``since``: the last result. ``usage``: from ``assign_jobs``.
+    """
     running = {job.id for job in world.jobs if job.state is JobState.RUNNING}
     unused = (
         HeldGpu(gpu.job_id, node_id, gpu.index)
         for node_id, sample in usage.items()
         for gpu in sample.gpus
-        if gpu.job_id in running and gpu.busy_percent is not None and gpu.busy_percent < IDLE_PERCENT
+        if gpu.job_id in running
+        and gpu.busy_percent is not None
+        and gpu.busy_percent < IDLE_PERCENT
     )
     return {gpu: since.get(gpu, now) for gpu in unused}
 
@@ -98,28 +128,49 @@ def find_idle_gpus(since: Mapping[HeldGpu, float], now: float) -> dict[str, Idle
 
 
 def warn_of_idle_gpus(attempt: Attempt, idle: IdleGpus, now: float) -> JobEvent:
-    names = [f"GPU {number} of {place.label}" for place in attempt.nodes for number in idle.get(place.node_id, ())]
+    names = [
+        f"GPU {number} of {place.label}"
+        for place in attempt.nodes
+        for number in idle.get(place.node_id, ())
+    ]
     listed = ", ".join(names[:NAMED_GPUS])
     if len(names) > NAMED_GPUS:
         listed += " and others"
-    text = f"the job paid for {format_quantity(len(names), 'GPU')} that did no work for {IDLE_AFTER_S / 60:g} min: {listed}. {USE_ALL_GPUS}"
-    return JobEvent(attempt.job_id, now, str(EventReason.GPU_IDLE), text.removesuffix("."), attempt=attempt.number)
+    text = (
+        f"the job paid for {format_quantity(len(names), 'GPU')} that did no work for "
+        f"{IDLE_AFTER_S / 60:g} min: {listed}. {USE_ALL_GPUS}"
+    )
+    return JobEvent(
+        attempt.job_id,
+        now,
+        str(EventReason.GPU_IDLE),
+        text.removesuffix("."),
+        attempt=attempt.number,
+    )
 
 
 def summarize_gpus(gpus: Sequence[GpuUsage], at: float) -> GpuSample:
-    return GpuSample(at, _summarize(gpu.busy_percent for gpu in gpus), _summarize(gpu.memory_percent for gpu in gpus))
+    return GpuSample(
+        at,
+        _summarize(gpu.busy_percent for gpu in gpus),
+        _summarize(gpu.memory_percent for gpu in gpus),
+    )
 
 
 def _summarize(readings: Iterable[float | None]) -> PercentRange | None:
     percents = [reading for reading in readings if reading is not None and 0 <= reading <= 100]
-    return PercentRange(round(fmean(percents), 1), min(percents), max(percents)) if percents else None
+    return (
+        PercentRange(round(fmean(percents), 1), min(percents), max(percents)) if percents else None
+    )
 
 
 def history_slot(at: float) -> int:
-    """Return the slot that the sample of a Unix time overwrites. So a history stays bounded without being read or pruned.
+    """Return the slot that the sample of a Unix time overwrites.
 
-    This is the Tower of Hanoi rotation of backups: every second sample goes to a ring of level 0, every fourth to one of level 1, and so
-    on. Samples of age A are then at most A / SLOTS_PER_LEVEL apart."""
+    So a history stays bounded without being read or pruned. This is the Tower of Hanoi rotation of
+    backups: every second sample goes to a ring of level 0, every fourth to one of level 1, and so
+    on. Samples of age A are then at most A / SLOTS_PER_LEVEL apart.
+    """
     tick = int(at // SAMPLE_S)
     level = 0
     while level < TOP_LEVEL and tick % 2 == 0:
@@ -130,5 +181,8 @@ def history_slot(at: float) -> int:
 
 
 def is_gap(earlier: float, later: float, newest: float) -> bool:
-    """Return whether two neighbors in a history are further apart than its rotation explains. All are Unix times."""
+    """Return whether two neighbors in a history are further apart than its rotation explains.
+
+    All are Unix times.
+    """
     return later - earlier > 3 * max(SAMPLE_S, (newest - earlier) / SLOTS_PER_LEVEL)

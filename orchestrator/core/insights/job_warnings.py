@@ -1,4 +1,7 @@
-"""Selects the warnings that a job and its incidents show. PURE. A warning is an event with a reason in WARNINGS."""
+"""Selects the warnings that a job and its incidents show.
+
+PURE. A warning is an event with a reason in WARNINGS.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ CURED_BY: dict[str, tuple[FailureCause, ...]] = {  # the rollbacks that answer a
 
 
 def deduplicate_warnings(warnings: Iterable[JobEvent]) -> list[JobEvent]:
-    """Return the first warnings of each reason, in their order. A text that several nodes or attempts reported appears once."""
+    """Return the first warnings of each reason, in their order.
+
+    A text that several nodes or attempts reported appears once.
+    """
     texts = defaultdict[str, set[str]](set)
     found = []
     for warning in warnings:
@@ -35,14 +41,27 @@ def deduplicate_warnings(warnings: Iterable[JobEvent]) -> list[JobEvent]:
 
 
 def select_job_warnings(job: Job, warnings: Sequence[JobEvent]) -> list[JobEvent]:
-    """Return what a job shows: the first warnings of each reason, but the newest of those that recur. These say if they are over."""
+    """Return what a job shows: the first warnings of each reason, but the newest of those that
+    recur.
+
+    These say if they are over.
+    """
     first = deduplicate_warnings(warning for warning in warnings if warning.reason not in RECURRING)
-    newest = deduplicate_warnings(warning for warning in reversed(warnings) if warning.reason in RECURRING)[::-1]
-    return first + [replace(each, message=f"This is over: {each.message}") if _is_over(each, job, warnings) else each for each in newest]
+    newest = deduplicate_warnings(
+        warning for warning in reversed(warnings) if warning.reason in RECURRING
+    )[::-1]
+    return first + [
+        replace(each, message=f"This is over: {each.message}")
+        if _is_over(each, job, warnings)
+        else each
+        for each in newest
+    ]
 
 
 def is_cured(reason: str, job: Job, warnings: Sequence[JobEvent]) -> bool:
-    """Return whether each warning of this reason had its own rollback, and the job has come past all of them."""
+    """Return whether each warning of this reason had its own rollback, and the job has come past
+    all of them.
+    """
     rollbacks = [each for each in job.protection.rollbacks if each.cause in CURED_BY[reason]]
     # Also that of a fault which has returned and ended the job.
     if rollbacks and not rollbacks[-1].is_done:
@@ -53,9 +72,14 @@ def is_cured(reason: str, job: Job, warnings: Sequence[JobEvent]) -> bool:
 
 
 def _has_passed(job: Job, rollback: Rollback) -> bool:
-    """Steps alone prove nothing, because a script may train on NaN for a while. It gets no checkpoint then."""
+    """Steps alone prove nothing, because a script may train on NaN for a while.
+
+    It gets no checkpoint then.
+    """
     is_saved = (job.checkpoint_step or 0) >= rollback.bad_step
-    return job.state is JobState.SUCCEEDED or (is_saved and is_past_rollback(rollback, job.best_step or 0))
+    return job.state is JobState.SUCCEEDED or (
+        is_saved and is_past_rollback(rollback, job.best_step or 0)
+    )
 
 
 def _is_over(warning: JobEvent, job: Job, warnings: Sequence[JobEvent]) -> bool:
@@ -75,6 +99,10 @@ def select_incident_warnings(incident: Incident, warnings: Iterable[JobEvent]) -
 def _concerns(warning: JobEvent, incident: Incident) -> bool:
     # One resume may close the incidents of several generations.
     if warning.reason == EventReason.RESUME_DIFFERS:
-        return incident.verification is Verification.DIFFERS and warning.message.startswith(incident.verification_detail)
+        return incident.verification is Verification.DIFFERS and warning.message.startswith(
+            incident.verification_detail
+        )
     affects = WARNINGS[warning.reason]
-    return affects is WarningScope.EVERY_RESUME or (affects is WarningScope.ONE_RESUME and warning.generation == incident.generation)
+    return affects is WarningScope.EVERY_RESUME or (
+        affects is WarningScope.ONE_RESUME and warning.generation == incident.generation
+    )

@@ -17,7 +17,10 @@ WAIT_S = (1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3600.0, 14400.0, 86400.0, 604800.0
 
 @dataclass(frozen=True)
 class DurationHistogram:
-    """A histogram in seconds. ``within``: number of values up to each of ``bounds``; ``count`` and ``total`` cover all values."""
+    """A histogram in seconds.
+
+    ``within``: number of values up to each of ``bounds``; ``count`` and ``total`` cover all values.
+    """
 
     bounds: tuple[float, ...]
     within: tuple[int, ...]
@@ -27,8 +30,12 @@ class DurationHistogram:
 
 @dataclass(frozen=True)
 class JobMetrics:
-    """``queue_wait``: from submit to the first attempt; ``start``: from submit to the first step. ``recovery`` and ``lost_steps``: of
-    failures that were recovered from, by cause. ``failures``: all of them, by cause and class. Drills are left out."""
+    """``queue_wait``: from submit to the first attempt; ``start``: from submit to the first step.
+
+    ``recovery`` and ``lost_steps``: of
+    failures that were recovered from, by cause. ``failures``: all of them, by cause and class.
+    Drills are left out.
+    """
 
     jobs: dict[JobState, int]
     unreachable: int

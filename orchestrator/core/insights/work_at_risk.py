@@ -13,7 +13,9 @@ from orchestrator.core.model.entities import Job, is_training
 
 @dataclass(frozen=True)
 class WorkAtRisk:
-    """Finished steps that would be repeated, about how long they took, and where the state would come from."""
+    """Finished steps that would be repeated, about how long they took, and where the state would
+    come from.
+    """
 
     steps: int
     seconds: float | None
@@ -22,12 +24,20 @@ class WorkAtRisk:
 
 
 def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
-    """Return the loss for (a rank, a node). None unless the job trains, and KeepStep knows from where it would resume."""
+    """Return the loss for (a rank, a node).
+
+    None unless the job trains, and KeepStep knows from where it would resume.
+    """
     report = job.protection.report
     if report is not None and report.level is not ProtectionLevel.SNAPSHOTS:
         whole = _whole_loss(job) if report.level is ProtectionLevel.NONE else None
         return (whole, whole) if whole else None
-    if not is_training(job) or not job.step or job.pace.counted_step is not None or (behind := job.pace.behind) is None:
+    if (
+        not is_training(job)
+        or not job.step
+        or job.pace.counted_step is not None
+        or (behind := job.pace.behind) is None
+    ):
         return None
     speed, unsaved = job.pace.steps_per_second, max(0, job.step - (job.stored_step or 0))
 
@@ -39,7 +49,9 @@ def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
 
     lacks_copy = job.copy_site is not None and not job.has_copy
     of_node = loss(None if behind.shares_machine or lacks_copy else behind.on_peers, Source.PEER)
-    return loss(behind.in_memory, Source.MEMORY), replace(of_node, shares_machine=behind.shares_machine)
+    return loss(behind.in_memory, Source.MEMORY), replace(
+        of_node, shares_machine=behind.shares_machine
+    )
 
 
 def find_copy_holder(job: Job) -> str | None:
@@ -49,19 +61,36 @@ def find_copy_holder(job: Job) -> str | None:
 
 
 def describe_copy(job: Job) -> str | None:
-    """Return where a job that trains on one node has its copy, or why it has none and what to do. Without the last period."""
+    """Return where a job that trains on one node has its copy, or why it has none and what to do.
+
+    Without the last period.
+    """
     report = job.protection.report
     site = job.copy_site
-    if job.spec.trial or estimate_work_at_risk(job) is None or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS):
+    if (
+        job.spec.trial
+        or estimate_work_at_risk(job) is None
+        or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS)
+    ):
         return None
     if site is None:
-        not_yet = "none yet. A job asks for one after 20 s of training with snapshots, and again on a new node"
+        not_yet = (
+            "none yet. A job asks for one after 20 s of training with snapshots, "
+            "and again on a new node"
+        )
         return not_yet if job.spec.resources.nodes == 1 else None
     if site.holder is None:
         return f"none. {explain_missing_copy(job, site)}"
     if not job.has_copy:
-        return f"on its way to node {site.holder.label}. If that takes minutes, check the network between the nodes"
-    caveat = ". Both nodes are on one machine. If that fails, only checkpoints survive" if site.shares_machine else ""
+        return (
+            f"on its way to node {site.holder.label}. "
+            "If that takes minutes, check the network between the nodes"
+        )
+    caveat = (
+        ". Both nodes are on one machine. If that fails, only checkpoints survive"
+        if site.shares_machine
+        else ""
+    )
     return f"on node {site.holder.label}, in {site.memory_gb:g} GiB of spare memory{caveat}"
 
 
@@ -70,10 +99,20 @@ def explain_missing_copy(job: Job, site: CopySite) -> str:
     size = f"{site.memory_gb:g} GiB"
     return {
         None: "KeepStep is looking for a node",
-        CopyObstacle.NO_NODE: f"No other machine{labeled} takes jobs. Add one, or write checkpoints more often",
-        CopyObstacle.NO_MEMORY: f"No other machine{labeled} has room for a copy of {size}. Add one, or lower memory_gb of other jobs",
-        CopyObstacle.FAILED: "The other nodes could not keep it, and KeepStep tries again later. Check their shared memory and network",
-        CopyObstacle.TOO_LARGE: f"It would take {size}, more than twice the job's memory. Raise resources.memory_gb",
+        CopyObstacle.NO_NODE: (
+            f"No other machine{labeled} takes jobs. Add one, or write checkpoints more often"
+        ),
+        CopyObstacle.NO_MEMORY: (
+            f"No other machine{labeled} has room for a copy of {size}. "
+            "Add one, or lower memory_gb of other jobs"
+        ),
+        CopyObstacle.FAILED: (
+            "The other nodes could not keep it, and KeepStep tries again later. "
+            "Check their shared memory and network"
+        ),
+        CopyObstacle.TOO_LARGE: (
+            f"It would take {size}, more than twice the job's memory. Raise resources.memory_gb"
+        ),
     }[site.obstacle]
 
 
@@ -85,12 +124,18 @@ def describe_cost(job: Job) -> str | None:
     places = "the working directory or KEEPSTEP_CHECKPOINT_DIR"
     if job.spec.runtime is None or job.spec.runtime.image is None:
         places += ", or put their folder's absolute path in `env`"
-    return f"{_describe_lost_steps(job, report)}. To get back files that a restart overwrites, save them in {places}"
+    return (
+        f"{_describe_lost_steps(job, report)}. "
+        f"To get back files that a restart overwrites, save them in {places}"
+    )
 
 
 def _describe_lost_steps(job: Job, report: ProtectionReport) -> str:
     if report.level is ProtectionLevel.SNAPSHOTS:
-        return "A failure repeats only the steps since the newest snapshot, or since the newest checkpoint if the snapshots are lost"
+        return (
+            "A failure repeats only the steps since the newest snapshot, "
+            "or since the newest checkpoint if the snapshots are lost"
+        )
     if report.level is ProtectionLevel.OWN_CHECKPOINTS:
         return "A failure repeats the steps since the script's newest checkpoint"
     loss = _whole_loss(job)

@@ -15,15 +15,25 @@ from orchestrator.core.model.states import JobState
 from workers.contract.timesheet import Bucket
 
 
-def advise_on_speed(verdict: BottleneckVerdict, job: Job, totals: LedgerTotals) -> BottleneckVerdict:
+def advise_on_speed(
+    verdict: BottleneckVerdict, job: Job, totals: LedgerTotals
+) -> BottleneckVerdict:
     """Return the verdict, without advice if the job has failed or has not got past its start."""
     has_worked = Bucket.PRODUCTIVE in totals.seconds or Bucket.UNMEASURED in totals.seconds
-    return verdict if has_worked and job.state is not JobState.FAILED else replace(verdict, next_step="")
+    return (
+        verdict
+        if has_worked and job.state is not JobState.FAILED
+        else replace(verdict, next_step="")
+    )
 
 
 def advise_on_waste(waste: WasteFinding, job: Job, totals: LedgerTotals) -> WasteFinding:
-    """Return the waste with advice that names the job, or without any if it is too early or too late for it."""
-    is_young = not job.state.final and totals.steps < ENOUGH_STEPS and waste.kind != Bucket.UNMEASURED
+    """Return the waste with advice that names the job, or without any if it is too early or too
+    late for it.
+    """
+    is_young = (
+        not job.state.final and totals.steps < ENOUGH_STEPS and waste.kind != Bucket.UNMEASURED
+    )
     if is_young or job.state is JobState.FAILED:
         return replace(waste, next_step="")
     subject = "MEMBER" if job.set_state else job.id

@@ -1,6 +1,7 @@
 """Estimates what a job will cost, and where a cost limit will stop it. PURE.
 
-A limit of a sweep or a project is shared. We assume that their jobs keep spending at the current rate.
+A limit of a sweep or a project is shared. We assume that their jobs keep spending at the current
+rate.
 """
 
 from __future__ import annotations
@@ -30,21 +31,29 @@ class CostAllowance:
     spending: CurrentSpending
 
     def lasts_s(self, now: float) -> float:
-        """Return the seconds until the limit is reached; infinite if that never happens, or only after its month."""
+        """Return the seconds until the limit is reached; infinite if that never happens, or only
+        after its month.
+        """
         if self.limit.reached:
             return 0.0
         if not self.spending.hourly:
             return math.inf
         seconds = max(0.0, self.limit.amount - self.spending.spent) / self.spending.hourly * HOUR
-        if self.limit.month is not None and self.limit.in_month(now + min(seconds, 32 * 24 * HOUR)) != self.limit:
+        if (
+            self.limit.month is not None
+            and self.limit.in_month(now + min(seconds, 32 * 24 * HOUR)) != self.limit
+        ):
             return math.inf
         return seconds
 
 
 @dataclass(frozen=True)
 class ProjectedCostStop:
-    """A limit suspends the job before its end. ``after_s``: of further training. ``enough``: a max_cost that lets the job finish; None
-    if the limit is shared."""
+    """A limit suspends the job before its end.
+
+    ``after_s``: of further training. ``enough``: a max_cost that lets the job finish; None
+    if the limit is shared.
+    """
 
     after_s: float
     step: int
@@ -60,8 +69,13 @@ class CostForecast:
     stop: ProjectedCostStop | None = None
 
 
-def forecast_cost(job: Job, spending: CurrentSpending, shared: Sequence[CostAllowance], currency: str, now: float) -> CostForecast:
-    """Return the forecast of a job that trains, or that waits at a cost limit. ``spending``: its own. ``now``: Unix seconds."""
+def forecast_cost(
+    job: Job, spending: CurrentSpending, shared: Sequence[CostAllowance], currency: str, now: float
+) -> CostForecast:
+    """Return the forecast of a job that trains, or that waits at a cost limit.
+
+    ``spending``: its own. ``now``: Unix seconds.
+    """
     goal_s = remaining_s(job)
     end = estimated_end(job, now)
     if not goal_s or (end is None and job.reason != Reason.COST_LIMIT_REACHED):
@@ -76,15 +90,35 @@ def forecast_cost(job: Job, spending: CurrentSpending, shared: Sequence[CostAllo
     after_s = first.lasts_s(now)
     done = job.step or 0
     step = done + int(((job.spec.success.steps or 0) - done) * after_s / goal_s)
-    enough = round_limit_up(MARGIN * max(needed, first.limit.amount)) if first.owner is job else None
-    remedy = advise_raising_limit(first.owner, f"{enough:.12g}") if enough else advise_raising_limit(first.owner)
-    needs = f"The job needs {'at least' if spending.missing else 'about'} {format_money(needed, currency)}"
-    stops = f"{_name_limit(first.owner, job)} of {format_money(first.limit.amount, currency)} stops it near step {step:,}"
-    return CostForecast(cost, ProjectedCostStop(after_s, step, enough, f"{needs}, but {stops}. To let it finish, {remedy}."))
+    enough = (
+        round_limit_up(MARGIN * max(needed, first.limit.amount)) if first.owner is job else None
+    )
+    remedy = (
+        advise_raising_limit(first.owner, f"{enough:.12g}")
+        if enough
+        else advise_raising_limit(first.owner)
+    )
+    needs = (
+        f"The job needs {'at least' if spending.missing else 'about'} "
+        f"{format_money(needed, currency)}"
+    )
+    stops = (
+        f"{_name_limit(first.owner, job)} of {format_money(first.limit.amount, currency)} stops "
+        f"it near step {step:,}"
+    )
+    return CostForecast(
+        cost,
+        ProjectedCostStop(
+            after_s, step, enough, f"{needs}, but {stops}. To let it finish, {remedy}."
+        ),
+    )
 
 
 def estimate_stop_time(job: Job, forecast: CostForecast, now: float) -> float | None:
-    """Return when a running job will reach its steps, its time limit or a cost limit. Unix seconds."""
+    """Return when a running job will reach its steps, its time limit or a cost limit.
+
+    Unix seconds.
+    """
     end = estimated_end(job, now)
     return end if end is None or forecast.stop is None else now + forecast.stop.after_s
 

@@ -18,13 +18,18 @@ from orchestrator.core.model.periods import HOUR, HardwareShare
 
 
 def parse_full_hour(given: object) -> datetime:
-    """Parse a date or time in ISO 8601, by default in UTC. Raises ValueError unless it is a full hour, where periods are cut."""
+    """Parse a date or time in ISO 8601, by default in UTC.
+
+    Raises ValueError unless it is a full hour, where periods are cut.
+    """
     with suppress(ValueError):
         at = datetime.fromisoformat(str(given))
         at = at if at.tzinfo else at.replace(tzinfo=UTC)
         if at.timestamp() % HOUR == 0:
             return at
-    raise ValueError("must be a date or a full hour in UTC, such as 2026-03-01 or 2026-03-01T14:00:00Z")
+    raise ValueError(
+        "must be a date or a full hour in UTC, such as 2026-03-01 or 2026-03-01T14:00:00Z"
+    )
 
 
 FullHour = Annotated[datetime, BeforeValidator(parse_full_hour)]
@@ -62,19 +67,31 @@ class HourlyRate:
 
 
 def compute_rate(prices: Sequence[Price], shares: Sequence[HardwareShare], at: float) -> HourlyRate:
-    """Return the rate at ``at`` (Unix seconds). The row with the most conditions wins, then the newest, then the last.
+    """Return the rate at ``at`` (Unix seconds).
 
-    Cores that come with GPUs need no price, because GPU prices usually include them.
+    The row with the most conditions wins, then the newest, then the last. Cores that come with GPUs
+    need no price, because GPU prices usually include them.
     """
-    valid = sorted((p for p in prices if p.valid_from.timestamp() <= at), key=lambda p: (len(p.conditions), p.valid_from))
+    valid = sorted(
+        (p for p in prices if p.valid_from.timestamp() <= at),
+        key=lambda p: (len(p.conditions), p.valid_from),
+    )
     amounts = []
     missing = set()
     for share in shares:
         gpu_type = get_label(dict(share.labels), GPU_TYPE)
-        rows = [price for price in reversed(valid) if price.conditions <= {*share.labels, (RAY_GPU_TYPE, gpu_type)}]
+        rows = [
+            price
+            for price in reversed(valid)
+            if price.conditions <= {*share.labels, (RAY_GPU_TYPE, gpu_type)}
+        ]
         gpu = next((price.gpu_hour for price in rows if price.gpu_hour is not None), None)
         cpu = next((price.cpu_hour for price in rows if price.cpu_hour is not None), None)
-        amounts += [count * amount for count, amount in ((share.gpus, gpu), (share.cpus, cpu)) if count and amount is not None]
+        amounts += [
+            count * amount
+            for count, amount in ((share.gpus, gpu), (share.cpus, cpu))
+            if count and amount is not None
+        ]
         if share.gpus and gpu is None:
             missing.add(f"gpu_hour for {gpu_type or 'GPUs of unknown type'}")
         elif not share.gpus and cpu is None:

@@ -9,7 +9,14 @@ from keepstep.common.formatting.ledger_buckets import ShareBasis
 from keepstep.common.formatting.units import format_percent
 from orchestrator.core.insights.bottleneck import USE_ALL_GPUS
 from orchestrator.core.ledger.prices import HourlyRate
-from orchestrator.core.model.periods import HOUR, BucketAmounts, HardwareShare, add_buckets, scale_buckets, subtract_buckets
+from orchestrator.core.model.periods import (
+    HOUR,
+    BucketAmounts,
+    HardwareShare,
+    add_buckets,
+    scale_buckets,
+    subtract_buckets,
+)
 from workers.contract.timesheet import Bucket
 
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
@@ -17,29 +24,71 @@ NOTABLE = 0.05  # smaller shares get no advice
 # Kind of waste -> its buckets, what people call it, and the remedy. That is empty if the job's
 # owner can do nothing about it.
 WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
-    "recovery": ((Bucket.RECOVERY,), "Recovering from failures", "See what failed with `keepstep incidents JOB`."),
+    "recovery": (
+        (Bucket.RECOVERY,),
+        "Recovering from failures",
+        "See what failed with `keepstep incidents JOB`.",
+    ),
     "repeated_steps": (
         (Bucket.REPEATED_STEPS,),
         "Repeating lost steps",
-        "Save more often: lower checkpoint.snapshot_every_steps and checkpoint.every_seconds, or your script's own interval.",
+        (
+            "Save more often: lower checkpoint.snapshot_every_steps and "
+            "checkpoint.every_seconds, or your script's own interval."
+        ),
     ),
-    "preparing": ((Bucket.PREPARING,), "Preparing the nodes", "Keep the runtime the same between jobs, or set runtime.inherit."),
-    "startup": ((Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.VERIFICATION, Bucket.ENDING), "Starting and ending", ""),
-    "data_wait": ((Bucket.DATA_WAIT,), "Waiting for data", "Use more data loader workers, or move the data to local disks."),
-    "communication": ((Bucket.COMMUNICATION,), "Waiting for other ranks", "Use larger batches or fewer nodes."),
-    "checkpoint": ((Bucket.CHECKPOINT,), "Saving state", "Save less often: check the job's `checkpoint` and the script's own saves."),
-    "between_steps": ((Bucket.BETWEEN_STEPS,), "Work between steps", "Evaluate less often, or in a smaller job of its own."),
+    "preparing": (
+        (Bucket.PREPARING,),
+        "Preparing the nodes",
+        "Keep the runtime the same between jobs, or set runtime.inherit.",
+    ),
+    "startup": (
+        (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.VERIFICATION, Bucket.ENDING),
+        "Starting and ending",
+        "",
+    ),
+    "data_wait": (
+        (Bucket.DATA_WAIT,),
+        "Waiting for data",
+        "Use more data loader workers, or move the data to local disks.",
+    ),
+    "communication": (
+        (Bucket.COMMUNICATION,),
+        "Waiting for other ranks",
+        "Use larger batches or fewer nodes.",
+    ),
+    "checkpoint": (
+        (Bucket.CHECKPOINT,),
+        "Saving state",
+        "Save less often: check the job's `checkpoint` and the script's own saves.",
+    ),
+    "between_steps": (
+        (Bucket.BETWEEN_STEPS,),
+        "Work between steps",
+        "Evaluate less often, or in a smaller job of its own.",
+    ),
     "moving": ((Bucket.MOVING,), "Moving to other nodes", ""),
-    "spare": ((Bucket.SPARE,), "Spare nodes", "Lower resources.spare_nodes if a slower recovery is acceptable."),
+    "spare": (
+        (Bucket.SPARE,),
+        "Spare nodes",
+        "Lower resources.spare_nodes if a slower recovery is acceptable.",
+    ),
     "idle_gpus": ((Bucket.IDLE_GPUS,), "Holding idle GPUs", USE_ALL_GPUS),
-    "unmeasured": ((Bucket.UNMEASURED,), "Work without reported steps", "Call `run.step()` in the script to see where this time goes."),
+    "unmeasured": (
+        (Bucket.UNMEASURED,),
+        "Work without reported steps",
+        "Call `run.step()` in the script to see where this time goes.",
+    ),
 }
 
 
 @dataclass(frozen=True)
 class LedgerQuery:
-    """Which periods to sum. ``group_by``: job (a set counts as one), member, attempt, period, day, project, user, label:NAME, or None for
-    one sum. Times are Unix seconds."""
+    """Which periods to sum.
+
+    ``group_by``: job (a set counts as one), member, attempt, period, day, project, user,
+    label:NAME, or None for one sum. Times are Unix seconds.
+    """
 
     group_by: str | None = None
     since: float | None = None
@@ -51,7 +100,10 @@ class LedgerQuery:
 
 @dataclass(frozen=True)
 class LedgerEntry:
-    """The sum of periods with the same group, nodes and prices. ``start``: of the first. ``name``: of one of their jobs."""
+    """The sum of periods with the same group, nodes and prices.
+
+    ``start``: of the first. ``name``: of one of their jobs.
+    """
 
     key: str | float | None
     name: str
@@ -75,7 +127,10 @@ class WasteFinding:
 
 @dataclass
 class LedgerTotals:
-    """Amounts by bucket. ``costs`` is empty if nothing has a price. ``seconds`` follow the nodes that train."""
+    """Amounts by bucket.
+
+    ``costs`` is empty if nothing has a price. ``seconds`` follow the nodes that train.
+    """
 
     seconds: BucketAmounts = field(default_factory=dict)
     gpu_hours: BucketAmounts = field(default_factory=dict)
@@ -99,10 +154,14 @@ class LedgerTotals:
 
     @property
     def basis(self) -> ShareBasis:
-        return ShareBasis.choose(self.costs, self.gpu_hours, self.cpu_hours, bool(self.missing_prices))
+        return ShareBasis.choose(
+            self.costs, self.gpu_hours, self.cpu_hours, bool(self.missing_prices)
+        )
 
     def goodput(self) -> float | None:
-        """Return the share of ``basis`` that went into new steps, from 0 to 1; None without steps."""
+        """Return the share of ``basis`` that went into new steps, from 0 to 1; None
+        without steps.
+        """
         stepped = self.steps > 0 or Bucket.REPEATED_STEPS in self.seconds
         return self.basis.share([Bucket.PRODUCTIVE]) if stepped else None
 
@@ -113,16 +172,28 @@ class LedgerTotals:
         share, kind = max((basis.share(buckets), kind) for kind, (buckets, _, _) in WASTES.items())
         _, name, remedy = WASTES[kind]
         return (
-            WasteFinding(kind, f"{name} took {format_percent(share, decimals=1)} of the {basis.name}.", remedy)
+            WasteFinding(
+                kind,
+                f"{name} took {format_percent(share, decimals=1)} of the {basis.name}.",
+                remedy,
+            )
             if share >= NOTABLE
             else None
         )
 
 
 def split_entry(entry: LedgerEntry) -> list[LedgerEntry]:
-    """Return the part of the hardware that trains, then a part for each share that has its own bucket. Price each part by itself."""
+    """Return the part of the hardware that trains, then a part for each share that has its own
+    bucket.
+
+    Price each part by itself.
+    """
     seconds = sum(entry.buckets.values())
-    extra = [replace(entry, shares=(share,), buckets={share.booked_as: seconds}, steps=0) for share in entry.shares if share.booked_as]
+    extra = [
+        replace(entry, shares=(share,), buckets={share.booked_as: seconds}, steps=0)
+        for share in entry.shares
+        if share.booked_as
+    ]
     if not extra:
         return [entry]
     training = tuple(share for share in entry.shares if share.booked_as is None)
@@ -137,7 +208,12 @@ def sum_entries(priced: Iterable[tuple[LedgerEntry, HourlyRate]]) -> LedgerTotal
         cpus = sum(share.cpus for share in entry.shares)
         clock = None if entry.booked_as else HOUR  # the training part already has these seconds
         billed = _separate_idle_gpus(entry)
-        for amounts, hourly in ((result.seconds, clock), (result.gpu_hours, gpus), (result.cpu_hours, cpus), (result.costs, rate.hourly)):
+        for amounts, hourly in (
+            (result.seconds, clock),
+            (result.gpu_hours, gpus),
+            (result.cpu_hours, cpus),
+            (result.costs, rate.hourly),
+        ):
             if hourly is not None:
                 buckets = entry.buckets if amounts is result.seconds else billed
                 for bucket, seconds in buckets.items():
@@ -148,13 +224,20 @@ def sum_entries(priced: Iterable[tuple[LedgerEntry, HourlyRate]]) -> LedgerTotal
 
 
 def _separate_idle_gpus(entry: LedgerEntry) -> BucketAmounts:
-    """Move the idle GPUs' share of the work to their own bucket. A failure or a wait keeps its whole cost, because it is the cause."""
+    """Move the idle GPUs' share of the work to their own bucket.
+
+    A failure or a wait keeps its whole cost, because it is the cause.
+    """
     idle = sum(share.idle_gpus for share in entry.shares)
     if not idle:
         return entry.buckets
-    work = {bucket: entry.buckets.get(bucket, 0.0) for bucket in (Bucket.PRODUCTIVE, Bucket.UNMEASURED)}
+    work = {
+        bucket: entry.buckets.get(bucket, 0.0) for bucket in (Bucket.PRODUCTIVE, Bucket.UNMEASURED)
+    }
     wasted = scale_buckets(work, idle / sum(share.gpus for share in entry.shares))
-    return add_buckets(subtract_buckets(entry.buckets, wasted), {Bucket.IDLE_GPUS: sum(wasted.values())})
+    return add_buckets(
+        subtract_buckets(entry.buckets, wasted), {Bucket.IDLE_GPUS: sum(wasted.values())}
+    )
 
 
 def _part(amounts: BucketAmounts, buckets: Iterable[Bucket]) -> float:

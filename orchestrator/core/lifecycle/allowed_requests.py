@@ -1,4 +1,7 @@
-"""The requests that a job accepts in each state, as a table for service, documentation and tests. PURE."""
+"""The requests that a job accepts in each state, as a table for service, documentation and tests.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -99,8 +102,16 @@ def effective_state(job: Job) -> EffectiveState:
     if job.desired is DesiredJobState.CANCEL:
         return EffectiveState.CANCELLING
     if job.desired is DesiredJobState.SUSPEND:
-        return EffectiveState.SUSPENDED if job.state is JobState.SUSPENDED else EffectiveState.SUSPENDING
-    return EffectiveState.PENDING if job.state in (JobState.PENDING, JobState.SUSPENDED) else EffectiveState.ACTIVE
+        return (
+            EffectiveState.SUSPENDED
+            if job.state is JobState.SUSPENDED
+            else EffectiveState.SUSPENDING
+        )
+    return (
+        EffectiveState.PENDING
+        if job.state in (JobState.PENDING, JobState.SUSPENDED)
+        else EffectiveState.ACTIVE
+    )
 
 
 def find_verb_effect(verb: JobVerb, job: Job) -> VerbEffect | str:

@@ -1,6 +1,7 @@
 """Brings a job from a backup up to date with its folder in storage. PURE.
 
-The job may have had more attempts since the backup. Its folder then refuses all earlier ones, so the next attempt needs a higher number.
+The job may have had more attempts since the backup. Its folder then refuses all earlier ones, so
+the next attempt needs a higher number.
 """
 
 from __future__ import annotations
@@ -18,24 +19,53 @@ from workers.contract.messages import Outcome
 FORGOTTEN = "the database was restored from a backup that is older than the end of this attempt"
 
 
-def catch_up_job(job: Job, attempt: Attempt | None, number: int, generation: int, now: float) -> JobUpdate | None:
-    """Return the next step toward the attempt ``number`` and ``generation`` that storage knows. None: the job is not behind.
+def catch_up_job(
+    job: Job, attempt: Attempt | None, number: int, generation: int, now: float
+) -> JobUpdate | None:
+    """Return the next step toward the attempt ``number`` and ``generation`` that storage knows.
 
-    This costs no restart budget."""
+    None: the job is not behind. This costs no restart budget.
+    """
     if number <= job.attempt:
         return None
     d = JobDecision(job, attempt, now)
     if attempt is not None and attempt.state is not AttemptState.ENDED:
         d.set_attempt_state(AttemptState.REMOVING)
-        d.set_attempt_state(AttemptState.ENDED, outcome=attempt.outcome or Outcome.LOST, message=attempt.message or FORGOTTEN, ended_at=now)
+        d.set_attempt_state(
+            AttemptState.ENDED,
+            outcome=attempt.outcome or Outcome.LOST,
+            message=attempt.message or FORGOTTEN,
+            ended_at=now,
+        )
         give_up_verdicts(d)
         return d.step()
     wanted = job.spec.resources
-    newest = Attempt(job.id, number, AttemptState.ENDED, (), wanted.cpus_per_node, wanted.gpus_per_node, wanted.memory_gb, now)
-    d.new_attempt(replace(newest, generation=generation, outcome=Outcome.LOST, message=FORGOTTEN, ended_at=now))
-    d.learn(attempt=number, generation=max(job.generation, generation), unreachable_since=None, saving=None)
+    newest = Attempt(
+        job.id,
+        number,
+        AttemptState.ENDED,
+        (),
+        wanted.cpus_per_node,
+        wanted.gpus_per_node,
+        wanted.memory_gb,
+        now,
+    )
+    d.new_attempt(
+        replace(
+            newest, generation=generation, outcome=Outcome.LOST, message=FORGOTTEN, ended_at=now
+        )
+    )
+    d.learn(
+        attempt=number,
+        generation=max(job.generation, generation),
+        unreachable_since=None,
+        saving=None,
+    )
     if job.state not in (JobState.SUSPENDED, JobState.CANCELLING):
         d.set_job_state(
-            JobState.PENDING, Reason.RESUMED, "waiting for nodes after `keepstep db restore`; it continues from its newest checkpoint"
+            JobState.PENDING,
+            Reason.RESUMED,
+            "waiting for nodes after `keepstep db restore`; "
+            "it continues from its newest checkpoint",
         )
     return d.step()

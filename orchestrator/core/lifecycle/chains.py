@@ -18,26 +18,61 @@ NAMED = 3
 
 
 def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) -> JobUpdate:
-    """Keep a job waiting, release it into the queue, or cancel it. ``parents``: by id, without deleted ones."""
+    """Keep a job waiting, release it into the queue, or cancel it.
+
+    ``parents``: by id, without deleted ones.
+    """
     awaited = [each for each in job.spec.after if each.job in job.chain.awaits]
     for each in awaited:
         parent = parents.get(each.job)
         if parent is None or (parent.state.final and parent.state not in MET_BY[each.state]):
-            fate = f"{each.job} was deleted" if parent is None else f"{parent.name} ({each.job}) ended as {parent.state}"
-            text = f"it was to start after a job has {each.state}, but {fate}. Submit it again after another job"
-            return _step(job, replace(job, state=JobState.CANCELLED, reason=Reason.PARENT_ENDED, message=text, ended_at=now), now)
+            fate = (
+                f"{each.job} was deleted"
+                if parent is None
+                else f"{parent.name} ({each.job}) ended as {parent.state}"
+            )
+            text = (
+                f"it was to start after a job has {each.state}, but {fate}. "
+                "Submit it again after another job"
+            )
+            return _step(
+                job,
+                replace(
+                    job,
+                    state=JobState.CANCELLED,
+                    reason=Reason.PARENT_ENDED,
+                    message=text,
+                    ended_at=now,
+                ),
+                now,
+            )
     ended = {each.job: parents[each.job] for each in awaited if parents[each.job].state.final}
     left = [each for each in awaited if each.job not in ended]
     chain = JobDependencies(
-        tuple(each.job for each in left), job.chain.winners | {key: one.winner for key, one in ended.items() if one.winner}
+        tuple(each.job for each in left),
+        job.chain.winners | {key: one.winner for key, one in ended.items() if one.winner},
     )
     if not left:
         text = "the jobs in `after` have ended; waiting for the scheduler"
         waits = replace(job.waits, awaited_s=max(0.0, now - job.created_at - job.waits.suspended_s))
-        return _step(job, replace(job, chain=chain, reason=Reason.SUBMITTED, message=text, resumed_at=now, waits=waits), now)
-    names = ", ".join(f"{parents[each.job].name} ({each.job}) has {each.state}" for each in left[:NAMED])
+        return _step(
+            job,
+            replace(
+                job, chain=chain, reason=Reason.SUBMITTED, message=text, resumed_at=now, waits=waits
+            ),
+            now,
+        )
+    names = ", ".join(
+        f"{parents[each.job].name} ({each.job}) has {each.state}" for each in left[:NAMED]
+    )
     more = f", and for {len(left) - NAMED} more" if len(left) > NAMED else ""
-    return _step(job, replace(job, chain=chain, reason=Reason.WAITING_FOR_JOB, message=f"waits until {names}{more}"), now)
+    return _step(
+        job,
+        replace(
+            job, chain=chain, reason=Reason.WAITING_FOR_JOB, message=f"waits until {names}{more}"
+        ),
+        now,
+    )
 
 
 def _step(before: Job, job: Job, now: float) -> JobUpdate:

@@ -63,7 +63,10 @@ def plan_group_creation(job: Job, attempt: Attempt, roots: StorageLayout) -> Cre
 
 
 def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupSpec:
-    """Return the spec for ``attempt``, the newest one of ``job``. It stays the same while the attempt is PLANNED."""
+    """Return the spec for ``attempt``, the newest one of ``job``.
+
+    It stays the same while the attempt is PLANNED.
+    """
     spec = job.spec
     resources = _section(Resources, spec.resources)
     if spec.one_process and resources.devices_per_node is None:
@@ -104,14 +107,22 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
         inherits=(job.turn.kept.attempt, job.turn.kept.generation) if job.turn.kept else None,
         roles=spec.roles.by_rank if spec.roles else (),
         runtime=None if spec.runtime is None else _section(RuntimeSpec, spec.runtime),
-        inputs=tuple(_input(name, source, job.chain, roots) for name, source in spec.inputs.items()),
+        inputs=tuple(
+            _input(name, source, job.chain, roots) for name, source in spec.inputs.items()
+        ),
     )
 
 
-def _input(name: str, source: str | JobOutput, chain: JobDependencies, roots: StorageLayout) -> InputSpec:
+def _input(
+    name: str, source: str | JobOutput, chain: JobDependencies, roots: StorageLayout
+) -> InputSpec:
     if isinstance(source, JobOutput):
         producer = chain.winners.get(source.job, source.job)
-        return InputSpec(name, f"{(source.storage or roots.jobs).rstrip('/')}/{producer}/outputs/{source.output}", "output")
+        return InputSpec(
+            name,
+            f"{(source.storage or roots.jobs).rstrip('/')}/{producer}/outputs/{source.output}",
+            "output",
+        )
     if source.startswith(SCHEME):
         return InputSpec(name, f"{roots.uploads}/{source.removeprefix(SCHEME)}", "upload")
     return InputSpec(name, source)
@@ -121,7 +132,13 @@ def _trial(spec: JobSpec, first_step: int) -> Trial | None:
     trial = spec.trial
     if trial is None:
         return None
-    return Trial(first_step + trial.steps, trial.seed, trial.fp32, trial.fingerprints, tuple(first_step + steps for steps in trial.pauses))
+    return Trial(
+        first_step + trial.steps,
+        trial.seed,
+        trial.fp32,
+        trial.fingerprints,
+        tuple(first_step + steps for steps in trial.pauses),
+    )
 
 
 def _section(kind: type[T], given: SpecSection) -> T:

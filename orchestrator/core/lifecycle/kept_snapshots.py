@@ -1,6 +1,7 @@
-"""Decides how long nodes keep the snapshots of a lost attempt. PURE. ``snapshot_affinity`` brings the job back to them.
+"""Decides how long nodes keep the snapshots of a lost attempt.
 
-Invariant: they stay until the job has trained again, has ended, or has left them unused for KEEP_S. If a removal then fails or misses a
+PURE. ``snapshot_affinity`` brings the job back to them. Invariant: they stay until the job has
+trained again, has ended, or has left them unused for KEEP_S. If a removal then fails or misses a
 node, the search for orphans repeats it.
 """
 
@@ -31,25 +32,44 @@ def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: flo
     if attempt is None:
         return step
     site = _next_site(job, attempt, now)
-    if site and attempt.state is AttemptState.REMOVING and any(node.outdated for node in nodes or ()):
+    if (
+        site
+        and attempt.state is AttemptState.REMOVING
+        and any(node.outdated for node in nodes or ())
+    ):
         site = None  # an older KeepStep cannot keep snapshots
     if site and site.is_kept and attempt.state is AttemptState.ENDED and nodes is not None:
         site = _while_waiting(replace(site, nodes=update_names(site.nodes, nodes)), nodes, now)
         if site is None:
             job = replace(job, turn=replace(job.turn, site=None))
             text = (
-                f"the job has not run for {KEEP_S / 3600:g} h, so KeepStep freed its snapshots for other jobs; {describe_resume_point(job)}"
+                f"the job has not run for {KEEP_S / 3600:g} h, "
+                f"so KeepStep freed its snapshots for other jobs; {describe_resume_point(job)}"
             )
-            step = replace(step, events=(*step.events, JobEvent(job.id, now, EventReason.STATE_UNUSABLE, text, attempt=attempt.number)))
+            step = replace(
+                step,
+                events=(
+                    *step.events,
+                    JobEvent(job.id, now, EventReason.STATE_UNUSABLE, text, attempt=attempt.number),
+                ),
+            )
     if site != before:
         step = replace(step, job=replace(job, turn=replace(job.turn, site=site)), changed=True)
     if site and site.is_kept:
-        return replace(step, actions=tuple(spare_snapshots(a, step.job) if isinstance(a, RemoveGroup) else a for a in step.actions))
+        return replace(
+            step,
+            actions=tuple(
+                spare_snapshots(a, step.job) if isinstance(a, RemoveGroup) else a
+                for a in step.actions
+            ),
+        )
     if before and before.is_kept:
         last = attempt.number if attempt.state is AttemptState.ENDED else attempt.number - 1
         # Those between have passed their snapshots on.
         ended = sorted({before.attempt, last}) if before.attempt <= last else []
-        return replace(step, actions=(*step.actions, *(RemoveGroup(job.id, number) for number in ended)))
+        return replace(
+            step, actions=(*step.actions, *(RemoveGroup(job.id, number) for number in ended))
+        )
     return step
 
 
@@ -68,7 +88,10 @@ def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:
         return None if job.state.final else site
     if attempt.state is not AttemptState.REMOVING or site is None:
         return site
-    is_over = job.desired is DesiredJobState.CANCEL or attempt.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
+    is_over = job.desired is DesiredJobState.CANCEL or attempt.outcome in (
+        Outcome.SUCCEEDED,
+        Outcome.FAILED,
+    )
     # Older snapshots would keep taking that room.
     if is_over or attempt.reason == Reason.NO_ROOM_FOR_CHECKPOINT:
         return None
@@ -82,20 +105,30 @@ def _training_site(attempt: Attempt, known: SnapshotSite | None) -> SnapshotSite
     if known and (known.attempt, known.generation) == (attempt.number, attempt.generation):
         return None
     ranks = sorted(attempt.ranks, key=lambda rank: rank.rank)
-    if not ranks or not all(r.generation == attempt.generation and (r.serves or (r.restored_at and r.first_step_at)) for r in ranks):
+    if not ranks or not all(
+        r.generation == attempt.generation and (r.serves or (r.restored_at and r.first_step_at))
+        for r in ranks
+    ):
         return None
     names = {place.index: place.name for place in attempt.nodes}
     lineup = dict.fromkeys(rank.node_index for rank in ranks)
-    return SnapshotSite(attempt.number, attempt.generation, tuple(names.get(index, "") for index in lineup))
+    return SnapshotSite(
+        attempt.number, attempt.generation, tuple(names.get(index, "") for index in lineup)
+    )
 
 
 def _is_lost_unsaved(job: Job, attempt: Attempt) -> bool:
     is_ahead = (job.best_step or 0) > (job.stored_step or 0)
-    return attempt.outcome is None or (attempt.outcome is Outcome.LOST and (is_ahead or attempt.reason in UNSEEN_ENDS))
+    return attempt.outcome is None or (
+        attempt.outcome is Outcome.LOST and (is_ahead or attempt.reason in UNSEEN_ENDS)
+    )
 
 
 def _while_waiting(site: SnapshotSite, nodes: Sequence[Node], now: float) -> SnapshotSite | None:
-    """Begin the wait again while the cluster is coming back. Return None if the snapshots have expired."""
+    """Begin the wait again while the cluster is coming back.
+
+    Return None if the snapshots have expired.
+    """
     ready = [node.name for node in nodes if node.state is NodeState.READY]
     if len(ready) > site.ready_nodes:
         return replace(site, waits_since=now, ready_nodes=len(ready))

@@ -1,6 +1,7 @@
 """Records lost attempts, and decides when a job gets its next one. PURE.
 
-Invariant: a lost attempt ends no job, except for a trial. A job that makes no progress waits without nodes, longer each time.
+Invariant: a lost attempt ends no job, except for a trial. A job that makes no progress waits
+without nodes, longer each time.
 """
 
 from __future__ import annotations
@@ -20,7 +21,14 @@ from orchestrator.core.lifecycle.verification import mark_unverified
 from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.nodes.suspects import LAUNCH_CAUSES
-from workers.contract.messages import Failure, FailureClass, FollowUp, GroupReport, Incident, Outcome
+from workers.contract.messages import (
+    Failure,
+    FailureClass,
+    FollowUp,
+    GroupReport,
+    Incident,
+    Outcome,
+)
 from workers.policy.diagnosis.incidents import with_lost_steps
 from workers.policy.recovery.budget import TABLE, count_spent, trim_failures
 
@@ -33,18 +41,35 @@ FIRST_PAUSE_S = 5.0
 LONGEST_PAUSE_S = 900.0
 
 
-def lose_attempt(d: JobDecision, reason: Reason, message: str, at: float, *, reported: bool = False) -> None:
-    """End an attempt whose failure another placement may fix. ``reported``: the coordinator has already reported the incident."""
+def lose_attempt(
+    d: JobDecision, reason: Reason, message: str, at: float, *, reported: bool = False
+) -> None:
+    """End an attempt whose failure another placement may fix.
+
+    ``reported``: the coordinator has already reported the incident.
+    """
     # However many attempts it ends, it is one incident and costs no budget.
     is_storage = reason is Reason.STORAGE_UNAVAILABLE
     if not reported and not (is_storage and d.job.open_incidents):
         incident = _incident(d, reason, message, at)
         d.record(incidents=(incident,))
-        paid = Failure(at=at, kind=incident.kind, cause=incident.cause, signature=incident.cause, step=d.job.best_step)
+        paid = Failure(
+            at=at,
+            kind=incident.kind,
+            cause=incident.cause,
+            signature=incident.cause,
+            step=d.job.best_step,
+        )
         if not is_storage:
             d.learn(failures=trim_failures((*d.job.failures, paid), d.job.spec.restart))
         d.learn(open_incidents=merge_open_incidents(d.job.open_incidents, (incident,)))
-    d.set_attempt_state(AttemptState.REMOVING, outcome=Outcome.LOST, reason=str(reason), message=message, ended_at=at)
+    d.set_attempt_state(
+        AttemptState.REMOVING,
+        outcome=Outcome.LOST,
+        reason=str(reason),
+        message=message,
+        ended_at=at,
+    )
     d.learn(stalled=0 if has_made_progress(d.job, d.attempt) else d.job.stalled + 1)
     if d.job.state is not JobState.CANCELLING and d.job.desired is DesiredJobState.RUN:
         d.set_job_state(JobState.RECOVERING, Reason.GROUP_LOST, message)
@@ -52,9 +77,15 @@ def lose_attempt(d: JobDecision, reason: Reason, message: str, at: float, *, rep
 
 
 def refund_failed_start(d: JobDecision, without_storage: frozenset[str]) -> None:
-    """Take back the charge for an attempt that could not start, if one of its nodes has turned out to lack the storage."""
+    """Take back the charge for an attempt that could not start, if one of its nodes has turned out
+    to lack the storage.
+    """
     if any(place.node_id in without_storage for place in d.attempt.nodes):
-        kept = tuple(paid for paid in d.job.failures if paid.cause not in LAUNCH_CAUSES or paid.at < d.attempt.created_at)
+        kept = tuple(
+            paid
+            for paid in d.job.failures
+            if paid.cause not in LAUNCH_CAUSES or paid.at < d.attempt.created_at
+        )
         if len(kept) < len(d.job.failures):
             d.learn(failures=kept, stalled=max(0, d.job.stalled - 1))
 
@@ -76,13 +107,20 @@ def relaunch_job(d: JobDecision) -> None:
     if not pause_s:
         d.set_job_state(JobState.PENDING, Reason.GROUP_LOST, f"waiting to be placed again; {cause}")
     elif job.spec.trial is not None:
-        text = f"{attempt.message}; a trial does not wait for a repair{unsaved_remark(job, attempt)}"
+        text = (
+            f"{attempt.message}; a trial does not wait for a repair{unsaved_remark(job, attempt)}"
+        )
         d.set_job_state(JobState.FAILED, Reason.NO_PROGRESS, text, ended_at=attempt.ended_at)
     else:
         retry_at = d.now + pause_s
         when = f"{datetime.fromtimestamp(retry_at, UTC):%b %-d at %H:%M:%S} UTC"
-        text = f"waiting without nodes for a fault to end; {cause}. The next try is on {when}. To try now, run `keepstep resume {job.id}`"
-        d.set_job_state(JobState.PENDING, Reason.GROUP_LOST, text, turn=replace(job.turn, retry_at=retry_at))
+        text = (
+            f"waiting without nodes for a fault to end; {cause}. The next try is on {when}. "
+            f"To try now, run `keepstep resume {job.id}`"
+        )
+        d.set_job_state(
+            JobState.PENDING, Reason.GROUP_LOST, text, turn=replace(job.turn, retry_at=retry_at)
+        )
         d.look_again(retry_at)
 
 
@@ -102,11 +140,17 @@ def count_budget_use(job: Job, now: float) -> dict[FailureClass, tuple[int, int]
     step = job.pace.counted_step or job.best_step
     recent = [f for f in job.failures if f.at > now - restart.window_s]
     payers = dict.fromkeys(price.paid_by for price in TABLE.values())
-    return {payer: (count_spent(recent, payer, restart, step), TABLE[payer].budget(restart)) for payer in payers}
+    return {
+        payer: (count_spent(recent, payer, restart, step), TABLE[payer].budget(restart))
+        for payer in payers
+    }
 
 
 def has_made_progress(job: Job, attempt: Attempt) -> bool:
-    """Return whether the attempt finished a new step. If the script reports no steps, having run counts, unless it kept failing."""
+    """Return whether the attempt finished a new step.
+
+    If the script reports no steps, having run counts, unless it kept failing.
+    """
     if job.best_step is None:
         return attempt.started_at is not None and attempt.reason not in REPEATED_FAILURE_REASONS
     return attempt.prior_best_step is None or job.best_step > attempt.prior_best_step
@@ -114,7 +158,9 @@ def has_made_progress(job: Job, attempt: Attempt) -> bool:
 
 def _incident(d: JobDecision, reason: Reason, message: str, at: float) -> Incident:
     behind = [
-        incident.generation + 1 for incident in d.job.open_incidents if incident.attempt == d.attempt.number and not incident.number
+        incident.generation + 1
+        for incident in d.job.open_incidents
+        if incident.attempt == d.attempt.number and not incident.number
     ]  # do not overwrite these
     return Incident(
         job_id=d.job.id,
@@ -133,16 +179,26 @@ def _incident(d: JobDecision, reason: Reason, message: str, at: float) -> Incide
 def _last_step(d: JobDecision) -> int | None:
     """Ranks that still repeat steps have not reached the best one."""
     is_repeating = bool(d.job.open_incidents) or not has_made_progress(d.job, d.attempt)
-    return d.job.step if is_repeating and d.job.best_step is not None and d.job.step is not None else d.job.best_step
+    return (
+        d.job.step
+        if is_repeating and d.job.best_step is not None and d.job.step is not None
+        else d.job.best_step
+    )
 
 
 def record_loss_while_leaving(d: JobDecision, report: GroupReport | None) -> None:
-    """Record an incident if a lost node cost steps while the attempt ended on purpose. Without a ``report``, the whole group was lost.
+    """Record an incident if a lost node cost steps while the attempt ended on purpose.
 
-    It costs no budget, and has no recovery time, because the job was not to train on. The snapshots stay, in case the node returns."""
+    Without a ``report``, the whole group was lost. It costs no budget, and has no recovery time,
+    because the job was not to train on. The snapshots stay, in case the node returns.
+    """
     if report and report.unsaved and d.attempt.reason in ON_PURPOSE:  # also without a lost node
         _update_site(d, waits_since=d.now)
-    gone = report.nodes.gone & (report.nodes.lineup or frozenset()) if report and report.nodes else frozenset()
+    gone = (
+        report.nodes.gone & (report.nodes.lineup or frozenset())
+        if report and report.nodes
+        else frozenset()
+    )
     if (report is not None and not gone) or not unsaved_steps(d.job, d.attempt):
         return
     # The full job could not restore that state.
@@ -152,11 +208,17 @@ def record_loss_while_leaving(d: JobDecision, report: GroupReport | None) -> Non
         return
     names = ", ".join(place.label for place in d.attempt.nodes if place.index in gone)
     reason, what = (Reason.NODE_LOST, f"node {names}") if gone else (Reason.GROUP_LOST, "the group")
-    incident = _incident(d, reason, f"{what} was lost while the job saved its state to leave its nodes", d.now)
+    incident = _incident(
+        d, reason, f"{what} was lost while the job saved its state to leave its nodes", d.now
+    )
     # Else the next attempt may find the snapshots, or a checkpoint that was never reported.
     if report is not None:
-        incident = with_lost_steps(incident, d.job.stored_step or 0, Source.STORAGE if d.job.stored_step else Source.NONE)
-    incident = replace(incident, recovered_at=d.now, at_least=len(gone) in (0, len(d.attempt.nodes)))
+        incident = with_lost_steps(
+            incident, d.job.stored_step or 0, Source.STORAGE if d.job.stored_step else Source.NONE
+        )
+    incident = replace(
+        incident, recovered_at=d.now, at_least=len(gone) in (0, len(d.attempt.nodes))
+    )
     incident = mark_unverified(incident, "The job's events have the verification of its next start")
     d.record(incidents=(incident,))
     d.tell(EventReason.FAILURE, incident.message)

@@ -1,6 +1,7 @@
-"""Warns once when a job trains but no longer saves, whatever the cause, and says when that is over. PURE.
+"""Warns once when a job trains but no longer saves, whatever the cause, and says when that is over.
 
-Time counts only in steps, at their median duration. So evaluations, restarts and wrong clocks add nothing.
+PURE. Time counts only in steps, at their median duration. So evaluations, restarts and wrong clocks
+add nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +29,11 @@ MEMORY_GRACE_S = 300.0
 # A gap between two reports counts no longer, because the job may have saved meanwhile.
 UNSEEN_S = 30.0
 MAX_CAUSE = 300  # characters
-NAMES = {SaveTier.SNAPSHOTS: "snapshots", SaveTier.PEERS: "copies or parity on other nodes", SaveTier.CHECKPOINTS: "checkpoints"}
+NAMES = {
+    SaveTier.SNAPSHOTS: "snapshots",
+    SaveTier.PEERS: "copies or parity on other nodes",
+    SaveTier.CHECKPOINTS: "checkpoints",
+}
 
 
 def watch_saving(d: JobDecision, report: GroupReport, new_events: Iterable[GroupEvent]) -> None:
@@ -44,7 +49,9 @@ def watch_saving(d: JobDecision, report: GroupReport, new_events: Iterable[Group
     elif report.ranks:
         backlog = _after_steps(backlog, d.job, report, d.now)
     late = {tier: lag for tier, lag in backlog.lags.items() if lag.is_overdue}
-    if (late and old.overdue_since is None) or (backlog.lacks_checkpoints and not old.lacks_checkpoints):
+    if (late and old.overdue_since is None) or (
+        backlog.lacks_checkpoints and not old.lacks_checkpoints
+    ):
         d.reported_texts += [lag.cause for lag in late.values()]
         d.tell(EventReason.SAVING_OVERDUE, _describe(d.job, late))
     elif not late and old.overdue_since is not None and lags:
@@ -54,7 +61,10 @@ def watch_saving(d: JobDecision, report: GroupReport, new_events: Iterable[Group
 
 def _saved_steps(job: Job, report: GroupReport) -> dict[SaveTier, int]:
     """Return the newest step of each tier that the job should have. 0: the report shows none."""
-    has_snapshots = job.protection.report is not None and job.protection.report.level is ProtectionLevel.SNAPSHOTS
+    has_snapshots = (
+        job.protection.report is not None
+        and job.protection.report.level is ProtectionLevel.SNAPSHOTS
+    )
     if not has_snapshots and (report.phase is GroupPhase.RUNNING or not job.backlog.lags):
         return {}
     saved = {SaveTier.CHECKPOINTS: job.stored_step or 0}
@@ -63,9 +73,13 @@ def _saved_steps(job: Job, report: GroupReport) -> dict[SaveTier, int]:
     nodes = [rank.safe for rank in report.ranks if rank.safe]
     if not nodes or job.pace.behind is None or report.phase is not GroupPhase.RUNNING:
         return dict.fromkeys(job.backlog.lags, 0) | saved
-    saved[SaveTier.SNAPSHOTS] = min((node.in_memory for node in nodes if node.in_memory is not None), default=0)
+    saved[SaveTier.SNAPSHOTS] = min(
+        (node.in_memory for node in nodes if node.in_memory is not None), default=0
+    )
     if len(nodes) > 1 and job.spec.roles is None:  # with roles, one node may have all the state
-        saved[SaveTier.PEERS] = min((node.on_peers for node in nodes if node.on_peers is not None), default=0)
+        saved[SaveTier.PEERS] = min(
+            (node.on_peers for node in nodes if node.on_peers is not None), default=0
+        )
     return saved
 
 
@@ -88,7 +102,9 @@ def _after_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: float
     """Add the steps since the last report to each tier that has saved nothing meanwhile."""
     steps = max(0, report.step - backlog.step) if report.step and backlog.step else 0
     step_s = max(rank.step_seconds or 0.0 for rank in report.ranks)
-    stall_s = max(rank.recent_times.checkpoint if rank.recent_times else 0.0 for rank in report.ranks)
+    stall_s = max(
+        rank.recent_times.checkpoint if rank.recent_times else 0.0 for rank in report.ranks
+    )
     seconds = min(steps * step_s, max(UNSEEN_S, step_s))
     lags = {}
     for tier, lag in backlog.lags.items():
@@ -97,10 +113,21 @@ def _after_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: float
         if tier is SaveTier.CHECKPOINTS and report.saving and report.saving.bytes > lag.written:
             new = replace(new, written=report.saving.bytes, idle_s=0.0)
         elif lag.saved_step == job.backlog.lags.get(tier, SaveLag()).saved_step:
-            new = replace(new, steps=lag.steps + steps, seconds=lag.seconds + seconds, idle_s=lag.idle_s + seconds)
+            new = replace(
+                new,
+                steps=lag.steps + steps,
+                seconds=lag.seconds + seconds,
+                idle_s=lag.idle_s + seconds,
+            )
         new = _without_lost_steps(new, report.step)
-        is_late = _lacks_checkpoint(job, new, backlog.write_s, now) if tier is SaveTier.CHECKPOINTS else _lacks_snapshot(job, new)
-        lags[tier] = replace(new, is_overdue=lag.is_overdue or (is_late and new.idle_s > GRACE_STEPS * step_s))
+        is_late = (
+            _lacks_checkpoint(job, new, backlog.write_s, now)
+            if tier is SaveTier.CHECKPOINTS
+            else _lacks_snapshot(job, new)
+        )
+        lags[tier] = replace(
+            new, is_overdue=lag.is_overdue or (is_late and new.idle_s > GRACE_STEPS * step_s)
+        )
     return replace(backlog, lags=lags, step=report.step)
 
 
@@ -113,7 +140,11 @@ def _without_lost_steps(lag: SaveLag, step: int | None) -> SaveLag:
 
 def _lacks_snapshot(job: Job, lag: SaveLag) -> bool:
     every = job.spec.checkpoint.snapshot_every_steps
-    is_due = lag.seconds * SHARE > INTERVALS * lag.stall_s if every == "auto" else lag.steps > INTERVALS * every
+    is_due = (
+        lag.seconds * SHARE > INTERVALS * lag.stall_s
+        if every == "auto"
+        else lag.steps > INTERVALS * every
+    )
     return is_due and lag.seconds > MEMORY_GRACE_S
 
 
@@ -122,18 +153,33 @@ def _lacks_checkpoint(job: Job, lag: SaveLag, write_s: float, now: float) -> boo
     seconds = job.spec.checkpoint.every_seconds
     intervals_s = [seconds] if isinstance(seconds, int | float) else []
     if "auto" in (steps, seconds):  # failures only shorten it
-        intervals_s.append(auto_interval([write_s] if write_s else [], now - (job.started_at or now), failures=0))
-    is_due = (isinstance(steps, int) and lag.steps > INTERVALS * steps) or any(lag.seconds > INTERVALS * each for each in intervals_s)
+        intervals_s.append(
+            auto_interval([write_s] if write_s else [], now - (job.started_at or now), failures=0)
+        )
+    is_due = (isinstance(steps, int) and lag.steps > INTERVALS * steps) or any(
+        lag.seconds > INTERVALS * each for each in intervals_s
+    )
     return is_due and lag.idle_s > STORAGE_GRACE_S + WRITES * write_s
 
 
 def _describe(job: Job, late: dict[SaveTier, SaveLag]) -> str:
-    text = f"the job has trained to step {job.step}, but its {' and its '.join(NAMES[tier] for tier in late)} are overdue"
+    text = (
+        f"the job has trained to step {job.step}, but its "
+        f"{' and its '.join(NAMES[tier] for tier in late)} are overdue"
+    )
     if SaveTier.CHECKPOINTS in late or (losses := estimate_work_at_risk(job)) is None:
-        risk = f"If the nodes lose their memory, it repeats {(job.step or 0) - (job.stored_step or 0):,} steps"
+        risk = (
+            "If the nodes lose their memory, it repeats "
+            f"{(job.step or 0) - (job.stored_step or 0):,} steps"
+        )
     else:
         what, loss = ("rank", losses[0]) if SaveTier.SNAPSHOTS in late else ("node", losses[1])
-        risk = f"If a {what} fails, it {describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine)}"
-    cause = next((f"Last error: {lag.cause}" for lag in late.values() if lag.cause), "No error was reported")
+        risk = (
+            f"If a {what} fails, it "
+            f"{describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine)}"
+        )
+    cause = next(
+        (f"Last error: {lag.cause}" for lag in late.values() if lag.cause), "No error was reported"
+    )
     where = "the storage" if SaveTier.CHECKPOINTS in late else "the network"
     return f"{text}. {risk}. Check {where} and the nodes' shared memory. {cause}"

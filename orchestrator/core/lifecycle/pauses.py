@@ -1,7 +1,8 @@
 """Decides when a job has paused for so long that a person should look. PURE.
 
-A pause begins when a job recovers, becomes unreachable, or its coordinator reports ``LongPause``. It ends with the next step. Most last
-seconds, so only a long one gets an event of the server, which ``messages.build_job_notifications`` turns into a notice.
+A pause begins when a job recovers, becomes unreachable, or its coordinator reports ``LongPause``.
+It ends with the next step. Most last seconds, so only a long one gets an event of the server, which
+``messages.build_job_notifications`` turns into a notice.
 """
 
 from __future__ import annotations
@@ -20,21 +21,36 @@ BETWEEN_REPORTS_S = 3600.0
 
 
 def watch_pause(step: JobUpdate, now: float) -> JobUpdate:
-    """Return the step with the job's pause brought up to date, and with an event if that pause has just become long."""
+    """Return the step with the job's pause brought up to date, and with an event if that pause has
+    just become long.
+    """
     job = step.job
     if job.pause.since is None and not step.events and not _is_in_trouble(job):
         return step
     pause = _update_pause(step, now)
     events = step.events
     if pause.since is not None and _is_due(job, pause.since, pause.reported_at, now):
-        text = f"KeepStep has seen no progress for {(now - pause.since) / 60:.0f} min. The job is {job.state} with the reason {job.reason}"
+        text = (
+            f"KeepStep has seen no progress for {(now - pause.since) / 60:.0f} min. "
+            f"The job is {job.state} with the reason {job.reason}"
+        )
         pause = replace(pause, reported_at=now)
-        events = (*events, JobEvent(job.id, now, str(EventReason.LONG_PAUSE), text, attempt=job.attempt))
-    return step if pause == job.pause else replace(step, job=replace(job, pause=pause), events=events, changed=True)
+        events = (
+            *events,
+            JobEvent(job.id, now, str(EventReason.LONG_PAUSE), text, attempt=job.attempt),
+        )
+    return (
+        step
+        if pause == job.pause
+        else replace(step, job=replace(job, pause=pause), events=events, changed=True)
+    )
 
 
 def is_long_pause(event: JobEvent) -> bool:
-    """Return whether ``watch_pause`` made the event. A coordinator reports pauses of seconds, and quotes the script's stack."""
+    """Return whether ``watch_pause`` made the event.
+
+    A coordinator reports pauses of seconds, and quotes the script's stack.
+    """
     return event.reason == EventReason.LONG_PAUSE and event.source == CONTROL
 
 
@@ -46,15 +62,22 @@ def _update_pause(step: JobUpdate, now: float) -> JobPause:
     if is_wanted and not job.state.final and job.reason != Reason.TAKEN_DOWN:
         # Otherwise nothing would show that the pause has ended.
         counts_steps = job.state is JobState.RUNNING and job.step is not None
-        if pause.since is not None and (_is_in_trouble(job) or (counts_steps and job.step == pause.step)):
+        if pause.since is not None and (
+            _is_in_trouble(job) or (counts_steps and job.step == pause.step)
+        ):
             return replace(pause, step=job.step)  # a restore may set the step back
-        if _is_in_trouble(job) or (counts_steps and any(event.reason == EventReason.LONG_PAUSE for event in step.events)):
+        if _is_in_trouble(job) or (
+            counts_steps and any(event.reason == EventReason.LONG_PAUSE for event in step.events)
+        ):
             return JobPause(now, job.step, pause.reported_at)
     return pause if pause.since is None else JobPause(reported_at=pause.reported_at)
 
 
 def _is_in_trouble(job: Job) -> bool:
-    lacks_attempt = bool(job.open_incidents) and job.state not in (JobState.RUNNING, JobState.SUSPENDED)
+    lacks_attempt = bool(job.open_incidents) and job.state not in (
+        JobState.RUNNING,
+        JobState.SUSPENDED,
+    )
     is_cut_off = job.unreachable_since is not None or job.reason == Reason.STORAGE_UNAVAILABLE
     return job.state is JobState.RECOVERING or is_cut_off or lacks_attempt
 
@@ -62,4 +85,6 @@ def _is_in_trouble(job: Job) -> bool:
 def _is_due(job: Job, since: float, reported_at: float | None, now: float) -> bool:
     if reported_at is not None and (reported_at >= since or now - reported_at < BETWEEN_REPORTS_S):
         return False
-    return now - since >= (LONG_S if _is_in_trouble(job) else max(LONG_S, USUAL_FACTOR * job.longest_pause))
+    return now - since >= (
+        LONG_S if _is_in_trouble(job) else max(LONG_S, USUAL_FACTOR * job.longest_pause)
+    )

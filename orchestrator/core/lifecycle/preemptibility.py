@@ -1,4 +1,7 @@
-"""Learns from a coordinator's reports whether a job can make room for others, and what that costs. PURE."""
+"""Learns from a coordinator's reports whether a job can make room for others, and what that costs.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,9 @@ BREAK_S = 2 * REFUSED_S  # without such trouble, before that time starts again
 
 def asks_again_at(turn: SchedulingStatus) -> float:
     """Return when KeepStep may next ask a job to save and leave its nodes, in Unix seconds."""
-    return (turn.stays_until or 0.0) - (0.0 if turn.held_since is None else REFUSED_S - HELD_REFUSED_S)
+    return (turn.stays_until or 0.0) - (
+        0.0 if turn.held_since is None else REFUSED_S - HELD_REFUSED_S
+    )
 
 
 def cannot_save(job: Job, now: float) -> bool:
@@ -43,7 +48,9 @@ def _track_inability(job: Job, report: GroupReport, now: float) -> tuple[float, 
     return (known[0] if known and (has_waited or now - known[1] < BREAK_S) else now), now
 
 
-def update_scheduling_status(job: Job, attempt: Attempt, report: GroupReport, now: float) -> SchedulingStatus:
+def update_scheduling_status(
+    job: Job, attempt: Attempt, report: GroupReport, now: float
+) -> SchedulingStatus:
     """Return the job's ``turn`` after a report. Job and attempt know that report already."""
     turn = replace(job.turn, unable_to_save=_track_inability(job, report, now))
     if any(WARNINGS.get(event.reason) is WarningScope.EVERY_RESUME for event in report.events):
@@ -52,15 +59,28 @@ def update_scheduling_status(job: Job, attempt: Attempt, report: GroupReport, no
         turn = replace(turn, save_s=report.checkpoints[-1].write_seconds)
     if report.nodes is not None and report.nodes.refusal and asks_again_at(turn) < now:
         turn = replace(turn, stays_until=now + REFUSED_S)
-    ranks = [rank for rank in attempt.ranks if not rank.serves and rank.generation == report.generation]
+    ranks = [
+        rank for rank in attempt.ranks if not rank.serves and rank.generation == report.generation
+    ]
     if report.phase is not GroupPhase.RUNNING or not ranks:
         return turn
-    if turn.can_resume is None and job.checkpoint_step is not None and all(rank.restored_at for rank in ranks):
+    if (
+        turn.can_resume is None
+        and job.checkpoint_step is not None
+        and all(rank.restored_at for rank in ranks)
+    ):
         turn = replace(turn, can_resume=True)
     turn = replace(turn, elastic=all(rank.elastic for rank in ranks))
     lineup = len(nodes := tuple(dict.fromkeys(rank.node_index for rank in ranks))), hash(nodes)
     if turn.trains_since is not None and (lineup == turn.lineup or lineup[0] < turn.lineup[0]):
         # Neither a restart in place nor shrinking renews the minimum run.
         return replace(turn, lineup=lineup)
-    restore_s = max((rank.first_step_at - rank.started_at for rank in ranks if rank.first_step_at and rank.started_at), default=0.0)
+    restore_s = max(
+        (
+            rank.first_step_at - rank.started_at
+            for rank in ranks
+            if rank.first_step_at and rank.started_at
+        ),
+        default=0.0,
+    )
     return replace(turn, trains_since=now, lineup=lineup, restore_s=max(0.0, restore_s))

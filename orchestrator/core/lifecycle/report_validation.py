@@ -1,8 +1,9 @@
 """The one place where the server validates what a group sends. PURE.
 
-Agents and coordinators run as the job's user, and pass on what its ranks write. So a report counts only as far as it fits its declared
-types and limits, gives the reasons of a group, and names its own job, nodes and folder. The rest is left out, and the job gets an event.
-``ledger.booking`` compares the timesheet with the server's clock.
+Agents and coordinators run as the job's user, and pass on what its ranks write. So a report counts
+only as far as it fits its declared types and limits, gives the reasons of a group, and names its
+own job, nodes and folder. The rest is left out, and the job gets an event. ``ledger.booking``
+compares the timesheet with the server's clock.
 """
 
 from __future__ import annotations
@@ -18,7 +19,16 @@ from keepstep.protocol.sanitizing import sanitize
 from keepstep.reasons import EventReason, Reason
 from orchestrator.core.lifecycle.lost_attempts import REQUEUED
 from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Job
-from workers.contract.messages import CheckpointRecord, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome, RankReport
+from workers.contract.messages import (
+    CheckpointRecord,
+    GroupEvent,
+    GroupPhase,
+    GroupReport,
+    Incident,
+    NodeReport,
+    Outcome,
+    RankReport,
+)
 from workers.policy.model.causes import FailureCause
 
 T = TypeVar("T")
@@ -92,9 +102,16 @@ _CHECKPOINT_PATH = r"(/checkpoints)?/\w[\w.-]{0,200}"
 
 
 def validate_views(
-    views: GroupViews, jobs: Sequence[Job], attempts: Mapping[str, Attempt], folder_of: Callable[[Job], str], now: float
+    views: GroupViews,
+    jobs: Sequence[Job],
+    attempts: Mapping[str, Attempt],
+    folder_of: Callable[[Job], str],
+    now: float,
 ) -> GroupViews:
-    """Return the views with only the valid parts of their reports. ``folder_of`` returns the URL of a job's folder."""
+    """Return the views with only the valid parts of their reports.
+
+    ``folder_of`` returns the URL of a job's folder.
+    """
     by_id = {job.id: job for job in jobs}
     valid = dict(views)
     for key, view in views.items():
@@ -108,11 +125,20 @@ def refuse_report(view: GroupView, problem: str) -> GroupView:
     """Treat a group as silent. The server can still end it, and bills it by its own clock."""
     if view.presence is not GroupPresence.PRESENT:
         return view
-    return replace(view, presence=GroupPresence.SILENT, report=None, problem=f"its report is invalid: {problem}", invalid=problem)
+    return replace(
+        view,
+        presence=GroupPresence.SILENT,
+        report=None,
+        problem=f"its report is invalid: {problem}",
+        invalid=problem,
+    )
 
 
 def validate_response(kind: Any, answer: object) -> Any:
-    """Return a group's answer to a user's request as a ``kind``. Raises ValueError if any part of it is invalid."""
+    """Return a group's answer to a user's request as a ``kind``.
+
+    Raises ValueError if any part of it is invalid.
+    """
     valid, problems = sanitize(kind, answer, "the job's answer")
     if problems:
         raise ValueError(problems[0])
@@ -131,7 +157,9 @@ class _ReportValidator:
 
     def validate(self, view: GroupView) -> GroupView:
         try:
-            report, self._problems = sanitize(GroupReport, self._skip_history(view.report), "report")
+            report, self._problems = sanitize(
+                GroupReport, self._skip_history(view.report), "report"
+            )
         except ValueError as error:
             return refuse_report(view, str(error))
         if (report.job_id, report.attempt) != (self._job.id, self._attempt.number):
@@ -143,11 +171,16 @@ class _ReportValidator:
         return replace(view, report=report, invalid=next(iter(self._problems), None))
 
     def _skip_history(self, report: object) -> object:
-        """Each report repeats hundreds of saved records. Validating them again would take most of a pass."""
+        """Each report repeats hundreds of saved records.
+
+        Validating them again would take most of a pass.
+        """
         if not isinstance(report, GroupReport):
             return report
         news = {
-            "checkpoints": _skip_saved(report.checkpoints, "committed_at", self._attempt.checkpoints_seen),
+            "checkpoints": _skip_saved(
+                report.checkpoints, "committed_at", self._attempt.checkpoints_seen
+            ),
             "checks": _skip_saved(report.checks, "at", self._attempt.checks_seen),
         }
         # It depends on all warnings, also those that release 0.1 has saved.
@@ -159,25 +192,43 @@ class _ReportValidator:
         if report.nodes is not None and not self._fits_spec(report.nodes, report.phase):
             self._problems.append("its number of nodes does not fit the job's resources")
             report = replace(report, nodes=None)
-        if report.nodes is not None and report.nodes.copy_bytes and len(report.nodes.lineup or ()) != 1:
+        if (
+            report.nodes is not None
+            and report.nodes.copy_bytes
+            and len(report.nodes.lineup or ()) != 1
+        ):
             # ``copy_holders`` limits the size of the others.
             report = replace(report, nodes=replace(report.nodes, copy_bytes=0))
         first = report.first_restore
-        if first and (first.step < 0 or (first.newest_step is not None and first.newest_step < first.step)):
+        if first and (
+            first.step < 0 or (first.newest_step is not None and first.newest_step < first.step)
+        ):
             self._problems.append("its first restore has impossible steps")
             report = replace(report, first_restore=None)
-        ranks = self._keep(report.ranks, self._is_own_rank, "a rank or its node is not part of the attempt")
+        ranks = self._keep(
+            report.ranks, self._is_own_rank, "a rank or its node is not part of the attempt"
+        )
         return replace(
             report,
             ranks=tuple({rank.rank: rank for rank in ranks}.values()),
             events=self._validate_events(report.events),
-            incidents=self._keep(report.incidents, self._is_valid_incident, "an incident is too large, or not one of this attempt"),
-            checkpoints=self._keep(report.checkpoints, self._is_own_checkpoint, "a checkpoint is not in the job's folder"),
+            incidents=self._keep(
+                report.incidents,
+                self._is_valid_incident,
+                "an incident is too large, or not one of this attempt",
+            ),
+            checkpoints=self._keep(
+                report.checkpoints,
+                self._is_own_checkpoint,
+                "a checkpoint is not in the job's folder",
+            ),
             started_at=report.started_at and self._correct_time(report.started_at),
             ended_at=report.ended_at and self._correct_time(report.ended_at),
         )
 
-    def _keep(self, items: tuple[T, ...], is_valid: Callable[[T], bool], problem: str) -> tuple[T, ...]:
+    def _keep(
+        self, items: tuple[T, ...], is_valid: Callable[[T], bool], problem: str
+    ) -> tuple[T, ...]:
         valid = tuple(filter(is_valid, items))
         if len(valid) < len(items):
             self._problems.append(problem)
@@ -188,27 +239,45 @@ class _ReportValidator:
         if self._attempt.intake.event_size > EVENT_BURST + EVENT_RATE * age_s:
             self._problems.append(f"its events take more than {EVENT_RATE} characters per second")
             return ()
-        allowed = self._keep(events, lambda event: event.reason in EVENT_REASONS, "an event has a reason that only the server may give")
+        allowed = self._keep(
+            events,
+            lambda event: event.reason in EVENT_REASONS,
+            "an event has a reason that only the server may give",
+        )
         return tuple(
-            event if event.seq <= self._attempt.events_seen else replace(event, at=self._correct_time(event.at)) for event in allowed
+            event
+            if event.seq <= self._attempt.events_seen
+            else replace(event, at=self._correct_time(event.at))
+            for event in allowed
         )
 
     def _correct_time(self, at: float) -> float:
-        """Replace an absurd time with the server's. Run limits, retention and the order of the feed depend on such times."""
+        """Replace an absurd time with the server's.
+
+        Run limits, retention and the order of the feed depend on such times.
+        """
         if self._job.created_at - CLOCK_SKEW_S <= at <= self._now + CLOCK_SKEW_S:
             return at
         self._problems.append("one of its times is off by more than a day")
         return self._now
 
     def _fits_spec(self, nodes: NodeReport, phase: GroupPhase) -> bool:
-        """Even a lost node is held until another one replaces it, or the job shrinks. Training needs nodes that are not lost."""
+        """Even a lost node is held until another one replaces it, or the job shrinks.
+
+        Training needs nodes that are not lost.
+        """
         resources = self._job.spec.resources
         held = nodes.held - nodes.gone if phase is GroupPhase.RUNNING else nodes.held
         holds_enough = len(held & self._places.keys()) >= (resources.min_nodes or resources.nodes)
-        return holds_enough and 0 <= nodes.missing <= nodes.wanted <= resources.nodes + resources.spare_nodes
+        return (
+            holds_enough
+            and 0 <= nodes.missing <= nodes.wanted <= resources.nodes + resources.spare_nodes
+        )
 
     def _is_own_rank(self, rank: RankReport) -> bool:
-        is_in_spec = 0 <= rank.rank < self._job.spec.resources.world_size and rank.role in self._roles
+        is_in_spec = (
+            0 <= rank.rank < self._job.spec.resources.world_size and rank.role in self._roles
+        )
         return is_in_spec and self._places.get(rank.node_index) == rank.place
 
     def _is_valid_incident(self, incident: Incident) -> bool:
@@ -220,11 +289,18 @@ class _ReportValidator:
         )
 
     def _is_own_node(self, node_id: str | None, name: str | None) -> bool:
-        return any(node_id in (None, place.node_id) and name in (None, place.name, place.label) for place in self._places.values())
+        return any(
+            node_id in (None, place.node_id) and name in (None, place.name, place.label)
+            for place in self._places.values()
+        )
 
     def _is_own_checkpoint(self, record: CheckpointRecord) -> bool:
         path = record.url[len(self._folder) :]
-        return record.job_id == self._job.id and record.url.startswith(self._folder) and re.fullmatch(_CHECKPOINT_PATH, path) is not None
+        return (
+            record.job_id == self._job.id
+            and record.url.startswith(self._folder)
+            and re.fullmatch(_CHECKPOINT_PATH, path) is not None
+        )
 
 
 def _is_allowed_reason(reason: str, outcome: Outcome) -> bool:
@@ -233,7 +309,9 @@ def _is_allowed_reason(reason: str, outcome: Outcome) -> bool:
 
 
 def _skip_saved(records: object, field: str, saved: float | None) -> object:
-    """Return unvalidated ``records`` from the newest saved one on, whose ``field`` has the value ``saved``."""
+    """Return unvalidated ``records`` from the newest saved one on, whose ``field`` has the value
+    ``saved``.
+    """
     if saved is not None and isinstance(records, tuple):
         for index in reversed(range(len(records))):
             if getattr(records[index], field, None) == saved:

@@ -1,12 +1,16 @@
-"""Decides what happens to one job: (job, newest attempt, view of its group, now) -> JobStep. PURE. ``inactive_jobs`` has the rules for jobs
-without a group.
+"""Decides what happens to one job: (job, newest attempt, view of its group, now) -> JobStep.
+
+PURE. ``inactive_jobs`` has the rules for jobs without a group.
 
 Invariants
-- A job is placed again or becomes final only after its attempt has ENDED, that is, after the group was removed and not seen again. So a
-  job never has two groups, and a final job leaves nothing behind.
-- A silent group is left alone. It counts as lost only if Ray reports that it does not exist, for longer than its ranks could survive.
+- A job is placed again or becomes final only after its attempt has ENDED, that is, after the group
+  was removed and not seen again. So a job never has two groups, and a final job leaves nothing
+  behind.
+- A silent group is left alone. It counts as lost only if Ray reports that it does not exist, for
+  longer than its ranks could survive.
 - Failures are stored with the job, so restart budgets survive every restart.
-- Suspending an attempt cannot be undone. If the user resumes the job meanwhile, it gets a new attempt afterwards.
+- Suspending an attempt cannot be undone. If the user resumes the job meanwhile, it gets a new
+  attempt afterwards.
 """
 
 from __future__ import annotations
@@ -20,7 +24,11 @@ from keepstep.reasons import EventReason, Reason
 from orchestrator.core.actions import EndGroup, JobUpdate, RemoveGroup, ReviseGroup
 from orchestrator.core.insights.missing_files import explain_missing_files
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.lifecycle.group_spec import StorageLayout, build_group_spec, plan_group_creation
+from orchestrator.core.lifecycle.group_spec import (
+    StorageLayout,
+    build_group_spec,
+    plan_group_creation,
+)
 from orchestrator.core.lifecycle.inactive_jobs import (
     decide_without_group,
     describe_resume_point,
@@ -57,7 +65,10 @@ NEVER_ANSWERED_S = 10.0  # time to end for a group that never answered, which ha
 UNREACHABLE_S = 10.0  # shorter silences are not reported
 START_MARGIN_S = 60.0  # lets the coordinator report a slow start first
 FINISH_WITHIN_S = 3600.0  # more time for a held job that says that it only has to store its results
-OVERSTAYED = f"another job needs the room, and this one has been unable to save its state for {EXCUSED_S / 3600:g} h"
+OVERSTAYED = (
+    "another job needs the room, and this one has been unable to save its state for "
+    f"{EXCUSED_S / 3600:g} h"
+)
 
 # The job's state in each phase of its group, and the message if the coordinator gives none.
 STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
@@ -71,7 +82,9 @@ STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
     GroupPhase.ENDED: None,
 }
 MISSING: dict[AbsenceKind, str] = {
-    AbsenceKind.GROUP: "Ray no longer knows the group: its coordinator and placement group are gone",
+    AbsenceKind.GROUP: (
+        "Ray no longer knows the group: its coordinator and placement group are gone"
+    ),
     AbsenceKind.NODE: "a node has left the cluster, and Ray no longer knows the group",
     AbsenceKind.RAY: "Ray was restarted and does not know the group",
     AbsenceKind.LOCAL_RAY: "Ray was restarted and does not know the group",
@@ -80,8 +93,11 @@ MISSING: dict[AbsenceKind, str] = {
 
 @dataclass(frozen=True)
 class ObservedGroup:
-    """One observation of a group. ``report``: None unless it has news; ``away``: a text that says since when the group is silent, None
-    for short silences."""
+    """One observation of a group.
+
+    ``report``: None unless it has news; ``away``: a text that says since when the group is silent,
+    None for short silences.
+    """
 
     presence: GroupPresence
     report: GroupReport | None
@@ -102,8 +118,12 @@ def decide_job(
     must_leave: bool = False,
     without_storage: frozenset[str] = frozenset(),
 ) -> JobUpdate:
-    """Decide about one job. ``view``: required unless the attempt is ENDED or missing; ``removed``: whether the removal had finished before
-    this observation; ``problem``: why the removal failed; ``without_storage``: see ``ClusterView``."""
+    """Decide about one job.
+
+    ``view``: required unless the attempt is ENDED or missing; ``removed``: whether the removal had
+    finished before this observation; ``problem``: why the removal failed; ``without_storage``: see
+    ``ClusterView``.
+    """
     d = JobDecision(job, attempt, now, hold, must_leave)
     if attempt is None or attempt.state is AttemptState.ENDED:
         decide_without_group(d)
@@ -133,8 +153,14 @@ def decide_job(
 
 
 def begin_takedown(job: Job, attempt: Attempt, now: float) -> JobUpdate | None:
-    """Make a running attempt save its state and end, as for a suspend. Return None if it is already ending for another reason."""
-    if attempt.state not in (AttemptState.PLANNED, AttemptState.ACTIVE) or job.desired is not DesiredJobState.RUN:
+    """Make a running attempt save its state and end, as for a suspend.
+
+    Return None if it is already ending for another reason.
+    """
+    if (
+        attempt.state not in (AttemptState.PLANNED, AttemptState.ACTIVE)
+        or job.desired is not DesiredJobState.RUN
+    ):
         return None
     d = JobDecision(job, attempt, now)
     d.learn_attempt(reason=str(Reason.TAKEN_DOWN))
@@ -142,29 +168,60 @@ def begin_takedown(job: Job, attempt: Attempt, now: float) -> JobUpdate | None:
 
 
 def record_takedown(job: Job, attempt: Attempt | None, now: float) -> JobUpdate | None:
-    """Record that `keepstep down` ended the job's group, which costs no restart budget. Return None if there is nothing to record."""
-    if attempt is None or attempt.state is AttemptState.ENDED or job.desired is not DesiredJobState.RUN:
+    """Record that `keepstep down` ended the job's group, which costs no restart budget.
+
+    Return None if there is nothing to record.
+    """
+    if (
+        attempt is None
+        or attempt.state is AttemptState.ENDED
+        or job.desired is not DesiredJobState.RUN
+    ):
         return None
-    if attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and attempt.reason != Reason.TAKEN_DOWN:
+    if (
+        attempt.state in (AttemptState.ENDING, AttemptState.REMOVING)
+        and attempt.reason != Reason.TAKEN_DOWN
+    ):
         return None
     d = JobDecision(job, attempt, now)
     if attempt.state is not AttemptState.REMOVING:
         unsaved = "its newest state was not saved"
-        d.set_attempt_state(AttemptState.REMOVING, outcome=Outcome.LOST, reason=str(Reason.TAKEN_DOWN), message=unsaved, ended_at=now)
-    parts = ("`keepstep down` or a shutdown stopped it until the server is back", d.attempt.message, describe_resume_point(job))
+        d.set_attempt_state(
+            AttemptState.REMOVING,
+            outcome=Outcome.LOST,
+            reason=str(Reason.TAKEN_DOWN),
+            message=unsaved,
+            ended_at=now,
+        )
+    parts = (
+        "`keepstep down` or a shutdown stopped it until the server is back",
+        d.attempt.message,
+        describe_resume_point(job),
+    )
     d.set_job_state(JobState.RECOVERING, Reason.TAKEN_DOWN, "; ".join(filter(None, parts)))
     d.learn(saving=None)
     return d.step()
 
 
 def has_no_ranks_left(attempt: Attempt) -> bool:
-    """Return whether the attempt is over, and each of its nodes has reported the end of its ranks."""
-    return attempt.state is AttemptState.ENDED or attempt.outcome is Outcome.SUCCEEDED or attempt.intake.all_ranks_ended
+    """Return whether the attempt is over, and each of its nodes has reported the end of
+    its ranks.
+    """
+    return (
+        attempt.state is AttemptState.ENDED
+        or attempt.outcome is Outcome.SUCCEEDED
+        or attempt.intake.all_ranks_ended
+    )
 
 
 def _reachability(d: JobDecision, presence: GroupPresence) -> str | None:
-    """Record since when the group has not answered. Return that as text, or None for short silences."""
-    if presence is GroupPresence.PRESENT or (d.attempt.state is AttemptState.PLANNED and presence is not GroupPresence.UNKNOWN):
+    """Record since when the group has not answered.
+
+    Return that as text, or None for short silences.
+    """
+    if presence is GroupPresence.PRESENT or (
+        d.attempt.state is AttemptState.PLANNED and presence is not GroupPresence.UNKNOWN
+    ):
         d.learn(unreachable_since=None)
         return None
     since = d.job.unreachable_since if d.job.unreachable_since is not None else d.now
@@ -176,7 +233,10 @@ def _reachability(d: JobDecision, presence: GroupPresence) -> str | None:
 
 
 def _is_over(d: JobDecision, view: GroupView) -> bool:
-    """Return whether all ranks of a missing group have certainly ended. If not yet, decide again when they have."""
+    """Return whether all ranks of a missing group have certainly ended.
+
+    If not yet, decide again when they have.
+    """
     if view.presence is not GroupPresence.ABSENT or view.absence is None:
         return False
     if view.absence.over_in_s > 0:
@@ -185,9 +245,17 @@ def _is_over(d: JobDecision, view: GroupView) -> bool:
 
 
 def _find_new_report(view: GroupView, attempt: Attempt) -> GroupReport | None:
-    """Return the report unless a newer one is known. A report with an outcome always counts, because outcomes are final."""
+    """Return the report unless a newer one is known.
+
+    A report with an outcome always counts, because outcomes are final.
+    """
     report = view.report
-    return report if report is not None and (report.version >= attempt.report_version or report.outcome is not None) else None
+    return (
+        report
+        if report is not None
+        and (report.version >= attempt.report_version or report.outcome is not None)
+        else None
+    )
 
 
 # Rules for a live attempt. Each returns True if it has decided; the first one wins.
@@ -199,35 +267,73 @@ def _handle_outcome(d: JobDecision, seen: ObservedGroup) -> bool:
         return False
     ended_at = report.ended_at or d.now
     d.learn_attempt(intake=replace(d.attempt.intake, all_ranks_ended=report.all_ranks_ended))
-    asked = d.job.state is JobState.CANCELLING or d.job.desired is DesiredJobState.CANCEL or d.attempt.reason == Reason.RUN_TIMEOUT
+    asked = (
+        d.job.state is JobState.CANCELLING
+        or d.job.desired is DesiredJobState.CANCEL
+        or d.attempt.reason == Reason.RUN_TIMEOUT
+    )
     if report.reason in REQUEUED and not asked:
         record_loss_while_leaving(d, report)
-        _remove(d, outcome=report.outcome, reason=report.reason, message=report.message, ended_at=ended_at)
+        _remove(
+            d,
+            outcome=report.outcome,
+            reason=report.reason,
+            message=report.message,
+            ended_at=ended_at,
+        )
     elif _is_suspending(d) and report.outcome in (Outcome.STOPPED, Outcome.LOST):
         # Not a failure, whatever ended it.
         record_loss_while_leaving(d, report)
-        unsaved = f"its newest state could not be saved: {report.unsaved}" if report.unsaved is not None else ""
+        unsaved = (
+            f"its newest state could not be saved: {report.unsaved}"
+            if report.unsaved is not None
+            else ""
+        )
         message = report.message if report.outcome is Outcome.LOST else unsaved
-        _remove(d, outcome=report.outcome, reason=str(_why_suspending(d)), message=message, ended_at=ended_at)
+        _remove(
+            d,
+            outcome=report.outcome,
+            reason=str(_why_suspending(d)),
+            message=message,
+            ended_at=ended_at,
+        )
     elif report.outcome is Outcome.LOST or (report.outcome is Outcome.STOPPED and not asked):
-        reported = any(incident.recovered_at is None and not incident.number for incident in report.incidents)
+        reported = any(
+            incident.recovered_at is None and not incident.number for incident in report.incidents
+        )
         lose_attempt(d, Reason(report.reason), report.message, ended_at, reported=reported)
     else:
-        timed_out = d.attempt.reason == Reason.RUN_TIMEOUT and report.outcome is not Outcome.SUCCEEDED
-        reason, message = (Reason.RUN_TIMEOUT, d.attempt.message) if timed_out else (report.reason, report.message)
+        timed_out = (
+            d.attempt.reason == Reason.RUN_TIMEOUT and report.outcome is not Outcome.SUCCEEDED
+        )
+        reason, message = (
+            (Reason.RUN_TIMEOUT, d.attempt.message)
+            if timed_out
+            else (report.reason, report.message)
+        )
         _remove(d, outcome=report.outcome, reason=str(reason), message=message, ended_at=ended_at)
     return True
 
 
 def job_grace_s(job: Job, attempt: Attempt | None) -> float:
-    """Return the seconds between SIGTERM and SIGKILL, as a cancel request or else the spec wants them."""
-    return job.grace_s if job.grace_s is not None else grace_period(job.spec.timeouts.grace_s, attempt.ranks if attempt else ())
+    """Return the seconds between SIGTERM and SIGKILL, as a cancel request or else the spec wants
+    them.
+    """
+    return (
+        job.grace_s
+        if job.grace_s is not None
+        else grace_period(job.spec.timeouts.grace_s, attempt.ranks if attempt else ())
+    )
 
 
 def _cancel(d: JobDecision, seen: ObservedGroup) -> bool:
     if d.job.desired is not DesiredJobState.CANCEL:
         return False
-    d.set_job_state(JobState.CANCELLING, Reason.CANCEL_REQUESTED, _ending_text("cancel requested; ending its ranks", seen))
+    d.set_job_state(
+        JobState.CANCELLING,
+        Reason.CANCEL_REQUESTED,
+        _ending_text("cancel requested; ending its ranks", seen),
+    )
     if d.attempt.state is AttemptState.PLANNED and seen.presence is GroupPresence.ABSENT:
         _remove(d)
     else:
@@ -236,7 +342,10 @@ def _cancel(d: JobDecision, seen: ObservedGroup) -> bool:
 
 
 def _is_suspending(d: JobDecision) -> bool:
-    """Return whether the attempt is to be suspended or taken down, or already is. Cancel and the run limit come first."""
+    """Return whether the attempt is to be suspended or taken down, or already is.
+
+    Cancel and the run limit come first.
+    """
     begun = d.attempt.reason in ON_PURPOSE or d.must_leave
     return (
         d.job.desired is not DesiredJobState.CANCEL
@@ -246,12 +355,19 @@ def _is_suspending(d: JobDecision) -> bool:
 
 
 def _ignores_hold(d: JobDecision) -> bool:
-    """Return whether a held job has had its time to pause and save. Otherwise a job that cannot do so would have no cost limit."""
+    """Return whether a held job has had its time to pause and save.
+
+    Otherwise a job that cannot do so would have no cost limit.
+    """
     turn = d.job.turn
     since = None if d.hold is None else turn.held_since or d.now
     if since != turn.held_since:
         d.learn(turn=replace(turn, held_since=since))
-    if since is None or d.job.desired is not DesiredJobState.RUN or d.attempt.reason == Reason.RUN_TIMEOUT:
+    if (
+        since is None
+        or d.job.desired is not DesiredJobState.RUN
+        or d.attempt.reason == Reason.RUN_TIMEOUT
+    ):
         return False
     pausing_s = grace_period("auto", d.attempt.ranks) + 2 * min(turn.save_s, FINAL_SAVE_S)
     due = since + (0.0 if d.job.state is JobState.STARTING else PAUSE_WITHIN_S + pausing_s)
@@ -274,7 +390,9 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
     if not (_is_suspending(d) or _ignores_hold(d)):
         return False
     wanted = (
-        "suspend requested" if d.job.desired is DesiredJobState.SUSPEND else "resume requested, which takes effect once it is suspended"
+        "suspend requested"
+        if d.job.desired is DesiredJobState.SUSPEND
+        else "resume requested, which takes effect once it is suspended"
     )
     wanted = d.hold.why if d.hold and d.job.desired is DesiredJobState.RUN else wanted
     if d.job.is_paused_by_verification:
@@ -290,22 +408,40 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
         d.set_job_state(d.job.state, Reason.STORAGE_UNAVAILABLE, f"{wanted}; {seen.report.message}")
     elif d.job.reason != Reason.STORAGE_UNAVAILABLE:
         # It stays until the group has ended, see ``_outwaits_storage``.
-        d.set_job_state(d.job.state, reason, _ending_text(f"{wanted}; saving its state and ending its ranks", seen))
+        d.set_job_state(
+            d.job.state,
+            reason,
+            _ending_text(f"{wanted}; saving its state and ending its ranks", seen),
+        )
     if d.attempt.state is AttemptState.PLANNED and seen.presence is GroupPresence.ABSENT:
         _remove(d, message="it had not started")
     else:
-        _end(d, seen, grace_period(d.job.spec.timeouts.grace_s, d.attempt.ranks), save=True, will_resume=reason is not Reason.TAKEN_DOWN)
+        _end(
+            d,
+            seen,
+            grace_period(d.job.spec.timeouts.grace_s, d.attempt.ranks),
+            save=True,
+            will_resume=reason is not Reason.TAKEN_DOWN,
+        )
     return True
 
 
 def _outwaits_storage(d: JobDecision) -> bool:
-    """Return whether a suspend has no deadline, because the job had to wait for its storage. Limits of cost and time still apply."""
+    """Return whether a suspend has no deadline, because the job had to wait for its storage.
+
+    Limits of cost and time still apply.
+    """
     # A job can fake an outage, and must not defy an operator or the queue.
     if d.job.suspended_by is not None or d.must_leave:
         return False
     limit = run_deadline(d.job)
     responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < FINAL_SAVE_S
-    return d.job.reason == Reason.STORAGE_UNAVAILABLE and responds and d.hold is None and (limit is None or d.now < limit)
+    return (
+        d.job.reason == Reason.STORAGE_UNAVAILABLE
+        and responds
+        and d.hold is None
+        and (limit is None or d.now < limit)
+    )
 
 
 def _ending_text(text: str, seen: ObservedGroup) -> str:
@@ -329,37 +465,59 @@ def _handle_run_timeout(d: JobDecision, seen: ObservedGroup) -> bool:
 
 def _handle_absence(d: JobDecision, seen: ObservedGroup) -> bool:
     absence = seen.view.absence
-    if seen.presence is not GroupPresence.ABSENT or absence is None or d.attempt.state is AttemptState.ENDING:
+    if (
+        seen.presence is not GroupPresence.ABSENT
+        or absence is None
+        or d.attempt.state is AttemptState.ENDING
+    ):
         return False
     if d.attempt.state is AttemptState.PLANNED and absence.missing is AbsenceKind.GROUP:
         return False  # the group is not created yet
     if _is_over(d, seen.view):
         lose_attempt(d, Reason.GROUP_LOST, MISSING[absence.missing], d.now - absence.for_s)
     elif seen.away is not None:
-        text = f"{seen.away}; {MISSING[absence.missing]}; the job starts again once all its old ranks have ended"
+        text = (
+            f"{seen.away}; {MISSING[absence.missing]}; "
+            "the job starts again once all its old ranks have ended"
+        )
         d.set_job_state(d.job.state, Reason.UNREACHABLE, text)
     return True
 
 
 def _handle_start_timeout(d: JobDecision, seen: ObservedGroup) -> bool:
     getting_ready = d.attempt.state is AttemptState.PLANNED or (
-        seen.report is not None and seen.report.phase in (GroupPhase.PLACING, GroupPhase.WARMING) and d.attempt.started_at is None
+        seen.report is not None
+        and seen.report.phase in (GroupPhase.PLACING, GroupPhase.WARMING)
+        and d.attempt.started_at is None
     )
     if not getting_ready or seen.presence is GroupPresence.UNKNOWN:
         return False
     start_s = d.job.spec.timeouts.start_s
-    prepares = d.attempt.state is not AttemptState.PLANNED and build_group_spec(d.job, d.attempt, seen.roots).prepares
-    left_s = start_s + prepares * d.job.spec.timeouts.prepare_s + START_MARGIN_S - seen.view.in_state_s
+    prepares = (
+        d.attempt.state is not AttemptState.PLANNED
+        and build_group_spec(d.job, d.attempt, seen.roots).prepares
+    )
+    left_s = (
+        start_s + prepares * d.job.spec.timeouts.prepare_s + START_MARGIN_S - seen.view.in_state_s
+    )
     if left_s > 0:
         d.look_again(d.now + left_s)
         return False
     detail = f": {seen.report.message}" if seen.report is not None else ""
-    lose_attempt(d, Reason.START_TIMEOUT, f"the group was not ready within timeouts.start_s = {start_s:g} s{detail}", d.now)
+    lose_attempt(
+        d,
+        Reason.START_TIMEOUT,
+        f"the group was not ready within timeouts.start_s = {start_s:g} s{detail}",
+        d.now,
+    )
     return True
 
 
 def _create_group(d: JobDecision, seen: ObservedGroup) -> bool:
-    if d.attempt.state is not AttemptState.PLANNED or seen.presence not in (GroupPresence.ABSENT, GroupPresence.SILENT):
+    if d.attempt.state is not AttemptState.PLANNED or seen.presence not in (
+        GroupPresence.ABSENT,
+        GroupPresence.SILENT,
+    ):
         return False
     d.add_action(plan_group_creation(d.job, d.attempt, seen.roots))
     return True
@@ -368,15 +526,29 @@ def _create_group(d: JobDecision, seen: ObservedGroup) -> bool:
 def _follow(d: JobDecision, seen: ObservedGroup) -> bool:
     if seen.away is not None:
         why = f" ({seen.view.problem})" if seen.view.problem is not None else ""
-        over = seen.presence is GroupPresence.UNKNOWN and seen.view.absence is not None and seen.view.absence.over_in_s == 0
+        over = (
+            seen.presence is GroupPresence.UNKNOWN
+            and seen.view.absence is not None
+            and seen.view.absence.over_in_s == 0
+        )
         state = JobState.RECOVERING if over and d.job.state is JobState.RUNNING else d.job.state
-        follows = "its ranks have ended; it is placed again when a cluster is available" if over else "its ranks are left running"
+        follows = (
+            "its ranks have ended; it is placed again when a cluster is available"
+            if over
+            else "its ranks are left running"
+        )
         d.set_job_state(state, Reason.UNREACHABLE, f"{seen.away}; {follows}{why}")
     if seen.report is None:
         return False
     shown = STATE_OF_PHASE[seen.report.phase]
-    if shown is not None and seen.report.revision is not None and seen.report.revision < d.job.turn.revision:
-        d.add_action(ReviseGroup(build_group_spec(d.job, d.attempt, seen.roots), tuple(d.job.spec.secrets)))
+    if (
+        shown is not None
+        and seen.report.revision is not None
+        and seen.report.revision < d.job.turn.revision
+    ):
+        d.add_action(
+            ReviseGroup(build_group_spec(d.job, d.attempt, seen.roots), tuple(d.job.spec.secrets))
+        )
     if seen.report.waits_for_storage:
         state = JobState.RECOVERING if seen.report.phase is GroupPhase.RECOVERING else d.job.state
         d.set_job_state(state, Reason.STORAGE_UNAVAILABLE, seen.report.message)
@@ -406,8 +578,12 @@ RULES: tuple[Callable[[JobDecision, ObservedGroup], bool], ...] = (
 )
 
 
-def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool, will_resume: bool = False) -> None:
-    """Ask the group to end, and repeat that until its outcome is known or the time limit is reached."""
+def _end(
+    d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool, will_resume: bool = False
+) -> None:
+    """Ask the group to end, and repeat that until its outcome is known or the time limit is
+    reached.
+    """
     if d.attempt.state is not AttemptState.ENDING:
         d.set_attempt_state(AttemptState.ENDING)
         seen = replace(seen, view=replace(seen.view, in_state_s=0.0))
@@ -416,9 +592,17 @@ def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool, will_r
     answered = d.attempt.report_version > 0
     # A cancel is also how users give up a silent group.
     responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < END_MARGIN_S
-    saves = answered and (_is_suspending(d) or d.attempt.have_all_ranks_succeeded or (save and responds))
-    limit_s = grace_s + (FINAL_SAVE_S if saves else 0.0) + END_MARGIN_S if answered or _is_suspending(d) else NEVER_ANSWERED_S
-    left_s = END_MARGIN_S if will_resume and _outwaits_storage(d) else limit_s - seen.view.in_state_s
+    saves = answered and (
+        _is_suspending(d) or d.attempt.have_all_ranks_succeeded or (save and responds)
+    )
+    limit_s = (
+        grace_s + (FINAL_SAVE_S if saves else 0.0) + END_MARGIN_S
+        if answered or _is_suspending(d)
+        else NEVER_ANSWERED_S
+    )
+    left_s = (
+        END_MARGIN_S if will_resume and _outwaits_storage(d) else limit_s - seen.view.in_state_s
+    )
     if _is_over(d, seen.view):
         if will_resume:
             record_loss_while_leaving(d, None)
@@ -444,14 +628,34 @@ def _handle_removal(d: JobDecision, view: GroupView, removed: bool, problem: str
     job = d.job
     attempt = d.attempt
     unsettled = attempt.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED)
-    out_of_reach = view.presence is GroupPresence.ABSENT and view.absence is not None and view.absence.out_of_reach
-    cancelled_late = job.desired is DesiredJobState.CANCEL and unsettled and not job.state.final and job.state is not JobState.CANCELLING
+    out_of_reach = (
+        view.presence is GroupPresence.ABSENT
+        and view.absence is not None
+        and view.absence.out_of_reach
+    )
+    cancelled_late = (
+        job.desired is DesiredJobState.CANCEL
+        and unsettled
+        and not job.state.final
+        and job.state is not JobState.CANCELLING
+    )
     if cancelled_late:
-        d.set_job_state(JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancel requested; removing its resources")
-    elif out_of_reach and not has_no_ranks_left(attempt) and not _is_over(d, view) and problem is None:
+        d.set_job_state(
+            JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancel requested; removing its resources"
+        )
+    elif (
+        out_of_reach
+        and not has_no_ranks_left(attempt)
+        and not _is_over(d, view)
+        and problem is None
+    ):
         # Everything reachable is removed. The rest ends on its own, and is removed again once it
         # must have ended.
-        _explain_slow_removal(d, "lost a node; if the node is only disconnected, its ranks end on their own within seconds")
+        _explain_slow_removal(
+            d,
+            "lost a node; if the node is only disconnected, "
+            "its ranks end on their own within seconds",
+        )
         return
     elif removed and view.presence is GroupPresence.ABSENT:
         d.set_attempt_state(AttemptState.ENDED)
@@ -477,17 +681,33 @@ def _settle(d: JobDecision) -> None:
     job = d.job
     attempt = d.attempt
     if attempt.outcome is Outcome.SUCCEEDED:
-        d.set_job_state(JobState.SUCCEEDED, Reason.COMPLETED, attempt.message, ended_at=attempt.ended_at)
+        d.set_job_state(
+            JobState.SUCCEEDED, Reason.COMPLETED, attempt.message, ended_at=attempt.ended_at
+        )
     elif job.state is JobState.CANCELLING and job.is_at_target:
-        d.set_job_state(JobState.SUCCEEDED, Reason.COMPLETED, "reached the target of its study", ended_at=d.now)
+        d.set_job_state(
+            JobState.SUCCEEDED, Reason.COMPLETED, "reached the target of its study", ended_at=d.now
+        )
     elif job.state is JobState.CANCELLING:
         d.set_job_state(
-            JobState.CANCELLED, Reason.CANCELLED, f"cancelled; all its processes have ended{unsaved_remark(job, attempt)}", ended_at=d.now
+            JobState.CANCELLED,
+            Reason.CANCELLED,
+            f"cancelled; all its processes have ended{unsaved_remark(job, attempt)}",
+            ended_at=d.now,
         )
     elif attempt.outcome is Outcome.FAILED or attempt.reason == Reason.RUN_TIMEOUT:
-        d.set_job_state(JobState.FAILED, attempt.reason, attempt.message + unsaved_remark(job, attempt), ended_at=attempt.ended_at)
+        d.set_job_state(
+            JobState.FAILED,
+            attempt.reason,
+            attempt.message + unsaved_remark(job, attempt),
+            ended_at=attempt.ended_at,
+        )
     elif job.is_paused_by_verification:
-        suspend_job(d, f"suspended, because {WHY_PAUSED}; read its warning, and run `keepstep resume {job.id}` to train on")
+        suspend_job(
+            d,
+            f"suspended, because {WHY_PAUSED}; "
+            f"read its warning, and run `keepstep resume {job.id}` to train on",
+        )
     elif job.desired is DesiredJobState.SUSPEND:
         suspend_job(d, "suspended; all its processes have ended")
     elif hold := (make_rung_hold(job) if attempt.reason == Reason.AT_RUNG else d.hold):
@@ -498,9 +718,18 @@ def _settle(d: JobDecision) -> None:
         requeue_job(d)
     elif attempt.reason == Reason.TAKEN_DOWN:
         d.set_job_state(
-            JobState.PENDING, Reason.RESUMED, f"waiting for nodes after `keepstep down` or a shutdown; {describe_resume_point(job)}"
+            JobState.PENDING,
+            Reason.RESUMED,
+            f"waiting for nodes after `keepstep down` or a shutdown; {describe_resume_point(job)}",
         )
     else:
         relaunch_job(d)
-    turn = replace(d.job.turn, claim=None, trains_since=None, stays_until=None, held_since=None, unable_to_save=None)
+    turn = replace(
+        d.job.turn,
+        claim=None,
+        trains_since=None,
+        stays_until=None,
+        held_since=None,
+        unable_to_save=None,
+    )
     d.learn(unreachable_since=None, saving=None, turn=turn)

@@ -1,6 +1,8 @@
-"""Moves a job off a node that is slow or keeps failing. The move is the test: the node is blamed only if the job is well afterwards. PURE.
+"""Moves a job off a node that is slow or keeps failing.
 
-Invariant: the job asks for the other node as for a spare. So it preempts no job, never shrinks, and trains on if no node is free.
+The move is the test: the node is blamed only if the job is well afterwards. PURE. Invariant: the
+job asks for the other node as for a spare. So it preempts no job, never shrinks, and trains on if
+no node is free.
 """
 
 from __future__ import annotations
@@ -15,9 +17,20 @@ from keepstep.common.formatting.units import format_duration
 from keepstep.protocol.status_page import RING
 from keepstep.reasons import EventReason
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.lifecycle.slowdowns import ENOUGH_SAMPLES, NOISE_SHARE, sample_speed, tolerated_loss_s
+from orchestrator.core.lifecycle.slowdowns import (
+    ENOUGH_SAMPLES,
+    NOISE_SHARE,
+    sample_speed,
+    tolerated_loss_s,
+)
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.node_history import CrashRecord, MoveResult, NodeHistory, SpeedSamples, TrialMove
+from orchestrator.core.model.node_history import (
+    CrashRecord,
+    MoveResult,
+    NodeHistory,
+    SpeedSamples,
+    TrialMove,
+)
 from orchestrator.core.nodes.records import DAY
 from orchestrator.core.nodes.suspects import HOUR, STRIKE_LIFE_S, gives_strike
 from workers.contract.messages import FailureClass, GroupPhase, GroupReport, Incident, NodePlace
@@ -42,7 +55,9 @@ def find_unwanted_node(job: Job, attempt: Attempt, now: float) -> int | None:
         return None
     if not _moves_without_loss(job) and all(now - crash.at > HOUR for crash in history.crashes):
         return None  # it can only move at its next failure, and would pay for the spare until then
-    return next((place.index for place in attempt.nodes if place.node_id == history.move.node.node_id), None)
+    return next(
+        (place.index for place in attempt.nodes if place.node_id == history.move.node.node_id), None
+    )
 
 
 def _moves_without_loss(job: Job) -> bool:
@@ -58,17 +73,28 @@ def watch_nodes(d: JobDecision, report: GroupReport, has_new_stage: bool) -> Non
         history = _forget_speed(d, history, history.speed.ranks)
     # The names in a report are not validated.
     held = {place.index: place for place in d.attempt.nodes}
-    ranks = [r for r in d.attempt.ranks if not r.serves and r.generation == report.generation and r.node_index in held]
+    ranks = [
+        r
+        for r in d.attempt.ranks
+        if not r.serves and r.generation == report.generation and r.node_index in held
+    ]
     places = {rank.rank: held[rank.node_index] for rank in ranks}
     if report.phase is GroupPhase.RUNNING and ranks:
         if len(ranks) != history.speed.ranks:
             history = _forget_speed(d, history, len(ranks))
         history = replace(history, speed=sample_speed(d, history.speed, ranks))
-    if report.phase in (GroupPhase.RUNNING, GroupPhase.RECOVERING) and _has_all_ranks(d.attempt, report):
+    if report.phase in (GroupPhase.RUNNING, GroupPhase.RECOVERING) and _has_all_ranks(
+        d.attempt, report
+    ):
         if history.move is not None:
             follow = _judge_move if history.move.successor else _await_move
             history = follow(d, history, history.move, places)
-        history = replace(history, move=_move_for_crashes(d, history, places) or _move_for_speed(d, history, places) or history.move)
+        history = replace(
+            history,
+            move=_move_for_crashes(d, history, places)
+            or _move_for_speed(d, history, places)
+            or history.move,
+        )
     d.learn(turn=replace(d.job.turn, node_history=history))
 
 
@@ -98,28 +124,60 @@ def _is_crash(incident: Incident) -> bool:
     return gives_strike(incident)
 
 
-def _add_crashes(d: JobDecision, history: NodeHistory, incidents: Sequence[Incident]) -> NodeHistory:
-    """Count an incident once it is closed, because its blame may change until then. Those that one recovery closes count once."""
-    closed = (one for one in incidents if one.recovered_at is not None and one.key > history.incidents_seen)
+def _add_crashes(
+    d: JobDecision, history: NodeHistory, incidents: Sequence[Incident]
+) -> NodeHistory:
+    """Count an incident once it is closed, because its blame may change until then.
+
+    Those that one recovery closes count once.
+    """
+    closed = (
+        one
+        for one in incidents
+        if one.recovered_at is not None and one.key > history.incidents_seen
+    )
     new = list(filter(_is_crash, closed))
-    added = {one.recovered_at: CrashRecord(one.blamed_node, d.now, _trained_s(d)) for one in new if one.blamed_node}
-    crashes = tuple(crash for crash in (*history.crashes, *added.values()) if d.now - crash.at < STRIKE_LIFE_S)
-    return replace(history, crashes=crashes[-KEPT_CRASHES:], incidents_seen=max((one.key for one in new), default=history.incidents_seen))
+    added = {
+        one.recovered_at: CrashRecord(one.blamed_node, d.now, _trained_s(d))
+        for one in new
+        if one.blamed_node
+    }
+    crashes = tuple(
+        crash for crash in (*history.crashes, *added.values()) if d.now - crash.at < STRIKE_LIFE_S
+    )
+    return replace(
+        history,
+        crashes=crashes[-KEPT_CRASHES:],
+        incidents_seen=max((one.key for one in new), default=history.incidents_seen),
+    )
 
 
 # before the move
 
 
-def _move_for_crashes(d: JobDecision, history: NodeHistory, places: NodesByRank) -> TrialMove | None:
+def _move_for_crashes(
+    d: JobDecision, history: NodeHistory, places: NodesByRank
+) -> TrialMove | None:
     move = history.move
     if len(history.crashes) < CRASHES or (move and not move.successor and not move.is_for_speed):
         return None
     (node_id, count), *others = Counter(crash.node_id for crash in history.crashes).most_common(2)
-    if count < CRASHES * (others[0][1] if others else 1) or (rank := _find_rank(places, node_id)) is None:
+    if (
+        count < CRASHES * (others[0][1] if others else 1)
+        or (rank := _find_rank(places, node_id)) is None
+    ):
         return None
-    if any(result.node_id == node_id and not result.is_for_speed for result in _recent_vain_moves(d, history)):
+    if any(
+        result.node_id == node_id and not result.is_for_speed
+        for result in _recent_vain_moves(d, history)
+    ):
         return None
-    longest_gap_s = max(b - a for a, b in pairwise(crash.trained_s for crash in history.crashes if crash.node_id == node_id))
+    longest_gap_s = max(
+        b - a
+        for a, b in pairwise(
+            crash.trained_s for crash in history.crashes if crash.node_id == node_id
+        )
+    )
     _announce(d, f"ranks have failed {count} times on node {places[rank].label}")
     return TrialMove(places[rank], rank, max(MIN_PROOF_S, PROOF_GAPS * longest_gap_s))
 
@@ -127,15 +185,27 @@ def _move_for_crashes(d: JobDecision, history: NodeHistory, places: NodesByRank)
 def _move_for_speed(d: JobDecision, history: NodeHistory, places: NodesByRank) -> TrialMove | None:
     speed = history.speed
     move = history.move
-    if speed.lost_s < tolerated_loss_s(d.job) or (move and (move.is_for_speed or not move.successor)):
+    if speed.lost_s < tolerated_loss_s(d.job) or (
+        move and (move.is_for_speed or not move.successor)
+    ):
         return None
     # On any node: many ranks may have more work.
     if any(result.is_for_speed for result in _recent_vain_moves(d, history)):
         return None
     if not _moves_without_loss(d.job) or (rank := _find_rank(places, speed.slow_node_id)) is None:
         return None
-    _announce(d, f"waiting for a slow rank on node {places[rank].label} has cost {format_duration(speed.lost_s)}")
-    return TrialMove(places[rank], rank, 2 * speed.lost_s, slow_step_s=speed.step_times[-1], trained_s=_trained_s(d))
+    _announce(
+        d,
+        f"waiting for a slow rank on node {places[rank].label} has cost "
+        f"{format_duration(speed.lost_s)}",
+    )
+    return TrialMove(
+        places[rank],
+        rank,
+        2 * speed.lost_s,
+        slow_step_s=speed.step_times[-1],
+        trained_s=_trained_s(d),
+    )
 
 
 def _find_rank(places: NodesByRank, node_id: str | None) -> int | None:
@@ -143,18 +213,29 @@ def _find_rank(places: NodesByRank, node_id: str | None) -> int | None:
 
 
 def _recent_vain_moves(d: JobDecision, history: NodeHistory) -> list[MoveResult]:
-    return [result for result in history.results if not result.has_helped and d.now - result.at < REST_S]
+    return [
+        result for result in history.results if not result.has_helped and d.now - result.at < REST_S
+    ]
 
 
 def _announce(d: JobDecision, trouble: str) -> None:
     when = "as soon as" if _moves_without_loss(d.job) else "at its next failure, if"
-    d.tell(EventReason.NODES_CHANGING, f"{trouble}. The job tries another node {when} one is free, and trains on until then")
+    d.tell(
+        EventReason.NODES_CHANGING,
+        f"{trouble}. The job tries another node {when} one is free, and trains on until then",
+    )
 
 
-def _await_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank) -> NodeHistory:
+def _await_move(
+    d: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank
+) -> NodeHistory:
     """Notice that the job has left the node, or that the trouble has ended there."""
     if _find_rank(places, move.node.node_id) is None:
-        history = replace(history, crashes=(), speed=replace(history.speed, step_times=(), slow_node_id=None, lost_s=0.0))
+        history = replace(
+            history,
+            crashes=(),
+            speed=replace(history.speed, step_times=(), slow_node_id=None, lost_s=0.0),
+        )
         successor = places.get(move.rank)
         # The job has shrunk, or the node has restarted.
         if successor is None or successor.label == move.node.label:
@@ -163,19 +244,39 @@ def _await_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: N
     if move.is_for_speed:
         is_over = history.speed.slow_node_id != move.node.node_id
     else:
-        is_over = _has_proof(d, history, move) or all(crash.node_id != move.node.node_id for crash in history.crashes)
+        is_over = _has_proof(d, history, move) or all(
+            crash.node_id != move.node.node_id for crash in history.crashes
+        )
     if not is_over:
         return replace(history, move=_report_wait(d, move))
-    d.tell(EventReason.NODES_CHANGING, f"node {move.node.label} no longer stands out, so the job stays there")
-    return replace(history, move=None, crashes=tuple(crash for crash in history.crashes if crash.node_id != move.node.node_id))
+    d.tell(
+        EventReason.NODES_CHANGING,
+        f"node {move.node.label} no longer stands out, so the job stays there",
+    )
+    return replace(
+        history,
+        move=None,
+        crashes=tuple(crash for crash in history.crashes if crash.node_id != move.node.node_id),
+    )
 
 
 def _report_wait(d: JobDecision, move: TrialMove) -> TrialMove:
-    """Warn once if the job cannot leave a slow node. If that was slow from the start, ``slowdowns`` has no speed to compare with."""
-    if not move.is_for_speed or move.is_wait_reported or _trained_s(d) - move.trained_s < LONG_WAIT_S:
+    """Warn once if the job cannot leave a slow node.
+
+    If that was slow from the start, ``slowdowns`` has no speed to compare with.
+    """
+    if (
+        not move.is_for_speed
+        or move.is_wait_reported
+        or _trained_s(d) - move.trained_s < LONG_WAIT_S
+    ):
         return move
     advice = f"Free or add a node, or see `keepstep usage {d.job.id}`"
-    d.tell(EventReason.SLOWDOWN, f"the job keeps waiting for node {move.node.label} in each step, and has no other node to try. {advice}")
+    d.tell(
+        EventReason.SLOWDOWN,
+        f"the job keeps waiting for node {move.node.label} in each step, "
+        f"and has no other node to try. {advice}",
+    )
     return replace(move, is_wait_reported=True)
 
 
@@ -185,11 +286,19 @@ def _report_wait(d: JobDecision, move: TrialMove) -> TrialMove:
 def _has_proof(d: JobDecision, history: NodeHistory, move: TrialMove) -> bool:
     """Return whether the job has trained for long enough to judge."""
     if move.is_for_speed:
-        return _trained_s(d) - move.trained_s >= move.proof_s and len(history.speed.step_times) >= ENOUGH_SAMPLES
-    return _trained_s(d) - max([move.trained_s, *(crash.trained_s for crash in history.crashes)]) >= move.proof_s
+        return (
+            _trained_s(d) - move.trained_s >= move.proof_s
+            and len(history.speed.step_times) >= ENOUGH_SAMPLES
+        )
+    return (
+        _trained_s(d) - max([move.trained_s, *(crash.trained_s for crash in history.crashes)])
+        >= move.proof_s
+    )
 
 
-def _judge_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank) -> NodeHistory:
+def _judge_move(
+    d: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank
+) -> NodeHistory:
     old = move.node
     new = move.successor
     speed = history.speed
@@ -198,16 +307,23 @@ def _judge_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: N
     if _find_rank(places, old.node_id) is not None:
         return replace(history, move=None)
     if move.slow_step_s is None:
-        has_followed = sum(crash.node_id == new.node_id for crash in history.crashes) >= RETURNED_CRASHES
+        has_followed = (
+            sum(crash.node_id == new.node_id for crash in history.crashes) >= RETURNED_CRASHES
+        )
         if not (has_followed or _has_proof(d, history, move)):
             return history
         has_helped = not has_followed
     elif _has_proof(d, history, move):
         has_followed = speed.slow_node_id == new.node_id
-        has_helped = not has_followed and median(speed.step_times) <= (1 - NOISE_SHARE) * move.slow_step_s
+        has_helped = (
+            not has_followed and median(speed.step_times) <= (1 - NOISE_SHARE) * move.slow_step_s
+        )
     else:
         return history
-    d.tell(EventReason.NODES_CHANGED, _describe_result(d, move, has_helped, has_followed and new.node_id not in history.avoided))
+    d.tell(
+        EventReason.NODES_CHANGED,
+        _describe_result(d, move, has_helped, has_followed and new.node_id not in history.avoided),
+    )
     result = MoveResult((old if has_helped else new).node_id, d.now, move.is_for_speed, has_helped)
     return replace(history, move=None, results=(*history.results, result)[-KEPT_RESULTS:])
 
@@ -215,7 +331,17 @@ def _judge_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: N
 def _describe_result(d: JobDecision, move: TrialMove, has_helped: bool, blames_script: bool) -> str:
     name = move.node.label
     if has_helped:
-        return f"the job has trained well since it left node {name}, so it avoids that node. See `keepstep node get {name}`"
-    cause = " The trouble has followed the rank, so your script or its data is the likely cause." if blames_script else ""
+        return (
+            f"the job has trained well since it left node {name}, so it avoids that node. "
+            f"See `keepstep node get {name}`"
+        )
+    cause = (
+        " The trouble has followed the rank, so your script or its data is the likely cause."
+        if blames_script
+        else ""
+    )
     command = f"`keepstep {'usage' if move.is_for_speed else 'incidents'} {d.job.id}`"
-    return f"leaving node {name} did not help.{cause} KeepStep blames no node, and does not repeat this move for a day. See {command}"
+    return (
+        f"leaving node {name} did not help.{cause} KeepStep blames no node, "
+        f"and does not repeat this move for a day. See {command}"
+    )

@@ -15,24 +15,44 @@ def unsaved_steps(job: Job, attempt: Attempt) -> int:
 
 
 def _restores(job: Job, attempt: Attempt) -> bool:
-    """Return whether the script calls ``run.restore``. Any other may have saved its state itself."""
-    has_snapshots = job.protection.report is not None and job.protection.report.level is ProtectionLevel.SNAPSHOTS
-    return has_snapshots or job.stored_step is not None or any(rank.restored is not None for rank in attempt.ranks)
+    """Return whether the script calls ``run.restore``.
+
+    Any other may have saved its state itself.
+    """
+    has_snapshots = (
+        job.protection.report is not None
+        and job.protection.report.level is ProtectionLevel.SNAPSHOTS
+    )
+    return (
+        has_snapshots
+        or job.stored_step is not None
+        or any(rank.restored is not None for rank in attempt.ranks)
+    )
 
 
 def with_lost_work(step: JobUpdate) -> JobUpdate:
-    """Count the unsaved steps of a job that has just failed as lost: in its ledger, and in the incident that ended it."""
+    """Count the unsaved steps of a job that has just failed as lost: in its ledger, and in the
+    incident that ended it.
+    """
     job = step.job
     attempt = step.attempt
     if attempt is None or not _restores(job, attempt):
         return step
     last = [i for i in job.open_incidents[-1:] if i.last_step is not None]
-    counted = (replace(i, lost_steps=max(0, (i.last_step or 0) - (job.stored_step or 0))) for i in last)
-    return replace(step, incidents=(*step.incidents, *counted), lost_steps=unsaved_steps(job, attempt))
+    counted = (
+        replace(i, lost_steps=max(0, (i.last_step or 0) - (job.stored_step or 0))) for i in last
+    )
+    return replace(
+        step, incidents=(*step.incidents, *counted), lost_steps=unsaved_steps(job, attempt)
+    )
 
 
 def unsaved_remark(job: Job, attempt: Attempt) -> str:
     """Return an addition to the job's last message; empty if every step is saved."""
     steps = unsaved_steps(job, attempt)
-    kept = "it has no checkpoint" if job.stored_step is None else f"its newest checkpoint has step {job.stored_step}"
+    kept = (
+        "it has no checkpoint"
+        if job.stored_step is None
+        else f"its newest checkpoint has step {job.stored_step}"
+    )
     return f"; {kept}, so a retry repeats {steps} step{'' if steps == 1 else 's'}" if steps else ""

@@ -1,6 +1,7 @@
 """Adds the verification of a resume to its incidents, and pauses a job whose resume differs. PURE.
 
-Invariant: a recovered incident has a verification at the latest when the attempt that closed it has ended.
+Invariant: a recovered incident has a verification at the latest when the attempt that closed it has
+ended.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ WHY_PAUSED = "a repeated step had another result, and restart.verification is `p
 def record_incidents(d: JobDecision, report: GroupReport, changed: Iterable[Incident]) -> None:
     """Save the ``changed`` incidents, and those whose verdict has arrived after they closed."""
     reported = {incident.key: incident for incident in report.incidents}
-    waited = [reported.get(incident.key, incident) for incident in d.attempt.intake.awaiting_verdict]
+    waited = [
+        reported.get(incident.key, incident) for incident in d.attempt.intake.awaiting_verdict
+    ]
     incidents = {incident.key: _add_verdict(incident, report) for incident in (*waited, *changed)}
     d.record(incidents=tuple(incidents.values()))
     waiting = tuple(filter(_awaits_verdict, incidents.values()))[-KEPT_INCIDENTS:]
@@ -31,18 +34,33 @@ def record_incidents(d: JobDecision, report: GroupReport, changed: Iterable[Inci
 def give_up_verdicts(d: JobDecision) -> None:
     """Complete the incidents that still wait for an attempt that has ended."""
     detail = "The attempt ended before a repeated step was compared"
-    d.record(incidents=tuple(mark_unverified(incident, detail) for incident in d.attempt.intake.awaiting_verdict))
+    d.record(
+        incidents=tuple(
+            mark_unverified(incident, detail) for incident in d.attempt.intake.awaiting_verdict
+        )
+    )
     d.learn_attempt(intake=replace(d.attempt.intake, awaiting_verdict=()))
 
 
 def pause_if_differs(d: JobDecision, report: GroupReport) -> None:
     """Suspend the job as its user would, if its spec asks for that."""
     job = d.job
-    if job.spec.restart.verification != "pause" or job.spec.trial or job.desired is not DesiredJobState.RUN:
+    if (
+        job.spec.restart.verification != "pause"
+        or job.spec.trial
+        or job.desired is not DesiredJobState.RUN
+    ):
         return
-    if job.paused_attempt == report.attempt or report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
+    if job.paused_attempt == report.attempt or report.outcome in (
+        Outcome.SUCCEEDED,
+        Outcome.FAILED,
+    ):
         return
-    generations = {resume.generation for resume in report.resumes if resume.verification is Verification.DIFFERS}
+    generations = {
+        resume.generation
+        for resume in report.resumes
+        if resume.verification is Verification.DIFFERS
+    }
     if job.paused_attempt == report.attempt - 1:
         # The user asked for this resume, and knew that it may differ.
         generations.discard(d.attempt.first_generation)
@@ -68,13 +86,19 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
     if incident.attempt == report.attempt:  # the coordinator completes its own incidents
         return incident
     if not report.resumes or (report.first_restore and report.first_restore.source is Source.NONE):
-        return mark_unverified(incident, "The new attempt has repeated no step that KeepStep could compare")
+        return mark_unverified(
+            incident, "The new attempt has repeated no step that KeepStep could compare"
+        )
     return _apply_resume(incident, report.resumes[0], is_counted=report.first_restore is not None)
 
 
 def _apply_resume(incident: Incident, resume: ResumeResult, is_counted: bool) -> Incident:
-    """``is_counted``: its steps are already divided, perhaps by an earlier resume of the same outage."""
-    incident = replace(incident, verification=resume.verification, verification_detail=resume.verification_detail)
+    """``is_counted``: its steps are already divided, perhaps by an earlier resume of the same
+    outage.
+    """
+    incident = replace(
+        incident, verification=resume.verification, verification_detail=resume.verification_detail
+    )
     if incident.lost_steps is None or is_counted:
         return incident
     repeated = incident.lost_steps + incident.verification_steps

@@ -1,7 +1,8 @@
 """Decides when the ranks of a missing group have certainly ended. PURE.
 
-Invariant: silence does not prove that a group is dead. Proof is Ray's answer that the group does not exist, or that its cluster has ended,
-once it has lasted longer than ranks can survive on their own.
+Invariant: silence does not prove that a group is dead. Proof is Ray's answer that the group does
+not exist, or that its cluster has ended, once it has lasted longer than ranks can survive on their
+own.
 """
 
 from __future__ import annotations

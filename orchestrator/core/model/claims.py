@@ -33,7 +33,9 @@ class PlannedEviction:
 class CapacityClaim:
     """Room that belongs to a waiting job. Its victims begin to leave at ``due_at``.
 
-    The claim is the only record of a preemption. Victims follow it, so a server may die at any point."""
+    The claim is the only record of a preemption. Victims follow it, so a server may die at any
+    point.
+    """
 
     nodes: tuple[str, ...]
     evictions: tuple[PlannedEviction, ...]
@@ -44,7 +46,10 @@ class CapacityClaim:
 
 @dataclass(frozen=True)
 class SnapshotSite:
-    """The newest generation that has trained with snapshots. ``nodes``: their names, in the order of their ranks."""
+    """The newest generation that has trained with snapshots.
+
+    ``nodes``: their names, in the order of their ranks.
+    """
 
     attempt: int
     generation: int
@@ -70,7 +75,10 @@ class CopyObstacle(StrEnum):
 
 @dataclass(frozen=True)
 class CopySite:
-    """Where a job on one node keeps a copy of its newest snapshot, or why it cannot. See ``copy_holders``."""
+    """Where a job on one node keeps a copy of its newest snapshot, or why it cannot.
+
+    See ``copy_holders``.
+    """
 
     attempt: int
     memory_gb: float

@@ -1,6 +1,7 @@
 """Decides when a cost limit gets its warning, and when it is reached. PURE.
 
-Invariant: a limit stays reached until someone sets it again, or its month ends. So jobs that stop just below it do not start again.
+Invariant: a limit stays reached until someone sets it again, or its month ends. So jobs that stop
+just below it do not start again.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ WARN_AT = 0.8  # of the limit
 
 @dataclass(frozen=True)
 class CostLimit:
-    """``amount``: in the server's currency. ``month``: the start of the month that the flags are about; None for a job's limit."""
+    """``amount``: in the server's currency.
+
+    ``month``: the start of the month that the flags are about; None for a job's limit.
+    """
 
     amount: float
     month: float | None = None
@@ -27,13 +31,20 @@ class CostLimit:
 
     def in_month(self, now: float) -> CostLimit:
         """Return a monthly limit as it stands at ``now`` (Unix seconds). Months are in UTC."""
-        month = datetime.fromtimestamp(now, UTC).replace(day=1, hour=0, minute=0, second=0, microsecond=0).timestamp()
+        month = (
+            datetime.fromtimestamp(now, UTC)
+            .replace(day=1, hour=0, minute=0, second=0, microsecond=0)
+            .timestamp()
+        )
         return self if self.month == month else CostLimit(self.amount, month)
 
 
 @dataclass(frozen=True)
 class CurrentSpending:
-    """``stopping``: what the running jobs will spend until they have paused. ``missing``: prices that their nodes lack."""
+    """``stopping``: what the running jobs will spend until they have paused.
+
+    ``missing``: prices that their nodes lack.
+    """
 
     spent: float
     hourly: float = 0.0

@@ -1,4 +1,7 @@
-"""Jobs, attempts, nodes and groups, as the control plane knows them. PURE values. The store maps jobs and attempts to rows."""
+"""Jobs, attempts, nodes and groups, as the control plane knows them.
+
+PURE values. The store maps jobs and attempts to rows.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,17 @@ from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.spec.job_spec import JobSpec
-from workers.contract.messages import CheckpointRecord, Failure, GroupReport, Incident, NodePlace, Origin, Outcome, RankReport, SaveProgress
+from workers.contract.messages import (
+    CheckpointRecord,
+    Failure,
+    GroupReport,
+    Incident,
+    NodePlace,
+    Origin,
+    Outcome,
+    RankReport,
+    SaveProgress,
+)
 from workers.contract.protection import ProtectionState
 
 IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job leaves idle there
@@ -26,7 +39,10 @@ IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job lea
 
 @dataclass(frozen=True)
 class JobDependencies:
-    """``awaits``: ids of the jobs in ``after`` that have not ended. ``winners``: for each sweep among the others, its best member."""
+    """``awaits``: ids of the jobs in ``after`` that have not ended.
+
+    ``winners``: for each sweep among the others, its best member.
+    """
 
     awaits: tuple[str, ...] = ()
     winners: dict[str, str] = field(default_factory=dict)
@@ -43,7 +59,10 @@ class AwaitedJob:
 
 @dataclass(frozen=True)
 class JobPause:
-    """Since when a job has stood at ``step``; None: it does not pause. ``reported_at``: of its last long pause. See ``pauses``."""
+    """Since when a job has stood at ``step``; None: it does not pause.
+
+    ``reported_at``: of its last long pause. See ``pauses``.
+    """
 
     since: float | None = None
     step: int | None = None
@@ -72,7 +91,10 @@ class SaveLag:
 
 @dataclass(frozen=True)
 class SaveBacklog:
-    """How far saving is behind training, as of ``step``. ``write_s``: of the slowest checkpoint. See ``overdue_saves``."""
+    """How far saving is behind training, as of ``step``.
+
+    ``write_s``: of the slowest checkpoint. See ``overdue_saves``.
+    """
 
     lags: dict[SaveTier, SaveLag] = field(default_factory=dict)
     step: int | None = None
@@ -86,9 +108,11 @@ class SaveBacklog:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job, or a set of jobs. After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``suspended_by``,
-    ``deleting_at`` and ``spec.preemptible``, a member's set ``stop_at``, and the reconciler the status. ``version`` detects conflicts,
-    except for ``cost_limit``, which guards itself.
+    """A job, or a set of jobs.
+
+    After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``suspended_by``,
+    ``deleting_at`` and ``spec.preemptible``, a member's set ``stop_at``, and the reconciler the
+    status. ``version`` detects conflicts, except for ``cost_limit``, which guards itself.
 
     Times are Unix seconds. ``attempt`` is the number of the newest attempt, 0 before the first.
     """
@@ -158,13 +182,23 @@ class Job:
 
     @property
     def results_id(self) -> str:
-        """Id of the job that has its outputs, curves and checkpoints. For a sweep, that is its best member."""
+        """Id of the job that has its outputs, curves and checkpoints.
+
+        For a sweep, that is its best member.
+        """
         return self.set_state.best.job_id if self.set_state and self.set_state.best else self.id
 
     @property
     def is_at_target(self) -> bool:
-        """Whether it is a trial that its study stops because it has reached the target. Members with rungs have ``success.steps``."""
-        return self.spec.trial is not None and self.stop_at is not None and self.spec.success.steps is None
+        """Whether it is a trial that its study stops because it has reached the target.
+
+        Members with rungs have ``success.steps``.
+        """
+        return (
+            self.spec.trial is not None
+            and self.stop_at is not None
+            and self.spec.success.steps is None
+        )
 
     @property
     def is_paused_by_verification(self) -> bool:
@@ -172,7 +206,11 @@ class Job:
 
     @property
     def preemptible(self) -> bool:
-        return self.turn.can_resume is True if self.spec.preemptible == "auto" else self.spec.preemptible
+        return (
+            self.turn.can_resume is True
+            if self.spec.preemptible == "auto"
+            else self.spec.preemptible
+        )
 
     @property
     def copy_site(self) -> CopySite | None:
@@ -185,16 +223,29 @@ class Job:
         """Whether its copy holder has a whole step."""
         site = self.copy_site
         behind = self.pace.behind
-        return site is not None and site.is_acknowledged and behind is not None and behind.on_peers is not None
+        return (
+            site is not None
+            and site.is_acknowledged
+            and behind is not None
+            and behind.on_peers is not None
+        )
 
     @property
     def stored_step(self) -> int | None:
         """Step of the checkpoint from which the next attempt would continue."""
-        return self.checkpoint_step if self.checkpoint_step is not None or self.origin is None else self.origin.step
+        return (
+            self.checkpoint_step
+            if self.checkpoint_step is not None or self.origin is None
+            else self.origin.step
+        )
 
 
 def is_training(job: Job) -> bool:
-    return job.state is JobState.RUNNING and job.desired is DesiredJobState.RUN and job.unreachable_since is None
+    return (
+        job.state is JobState.RUNNING
+        and job.desired is DesiredJobState.RUN
+        and job.unreachable_since is None
+    )
 
 
 @dataclass(frozen=True)
@@ -240,7 +291,10 @@ class Attempt:
 
     @property
     def have_all_ranks_succeeded(self) -> bool:
-        """Whether every training rank has exited with code 0. The last checkpoint and the outcome follow."""
+        """Whether every training rank has exited with code 0.
+
+        The last checkpoint and the outcome follow.
+        """
         return {rank.exit_code for rank in self.ranks if not rank.serves} == {0}
 
 
@@ -255,7 +309,11 @@ class TrackedCheckpoint(CheckpointRecord):
 
 @dataclass(frozen=True)
 class JobEvent:
-    """One line of a job's history. ``source`` and ``source_seq``, such as ("attempt-2", n), identify it, so that none is stored twice."""
+    """One line of a job's history.
+
+    ``source`` and ``source_seq``, such as ("attempt-2", n), identify it, so that none is stored
+    twice.
+    """
 
     job_id: str
     at: float
@@ -289,7 +347,11 @@ class Wish(StrEnum):
 
 @dataclass(frozen=True)
 class Node:
-    """A node as Ray lists it. Those of one ``name`` are the workers of one machine. ``free_*``: resources that Ray has not assigned."""
+    """A node as Ray lists it.
+
+    Those of one ``name`` are the workers of one machine. ``free_*``: resources that Ray has not
+    assigned.
+    """
 
     id: str  # Ray node id, hex
     name: str
@@ -316,7 +378,10 @@ class Node:
 
     @property
     def is_server(self) -> bool:
-        """Whether it only serves Ray's head or a server of KeepStep. People never see these as nodes."""
+        """Whether it only serves Ray's head or a server of KeepStep.
+
+        People never see these as nodes.
+        """
         return self.cpus <= 0 and bool(self.id)  # a damaged record has neither
 
     @property
@@ -335,10 +400,13 @@ class GroupPresence(StrEnum):
 
 @dataclass(frozen=True)
 class GroupView:
-    """One observation of a group. ``report``: set if PRESENT; ``problem``: why Ray does not answer, or the report is refused.
+    """One observation of a group.
 
-    ``absence``: set if ABSENT, or if UNKNOWN and the group's cluster has certainly ended. ``in_state_s``: how long this server has observed
-    the attempt in its current state, not counting times when Ray did not answer.
+    ``report``: set if PRESENT; ``problem``: why Ray does not answer, or the report is refused.
+
+    ``absence``: set if ABSENT, or if UNKNOWN and the group's cluster has certainly ended.
+    ``in_state_s``: how long this server has observed the attempt in its current state, not counting
+    times when Ray did not answer.
     """
 
     presence: GroupPresence

@@ -17,7 +17,10 @@ class MemberStatus(StrEnum):
 
 @dataclass(frozen=True)
 class ExperimentMember:
-    """``score``: the metric at ``step``; None if it is missing or NaN, or if the job failed. ``run_s``: the time that it has run."""
+    """``score``: the metric at ``step``; None if it is missing or NaN, or if the job failed.
+
+    ``run_s``: the time that it has run.
+    """
 
     number: int
     name: str

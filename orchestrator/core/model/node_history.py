@@ -1,6 +1,9 @@
-"""What a job remembers about its nodes and its speed, over all attempts. PURE values. ``trial_moves`` and ``slowdowns`` have the rules.
+"""What a job remembers about its nodes and its speed, over all attempts.
 
-``trained_s`` is a time on the job's own clock, which runs only during new steps. Other times are Unix seconds.
+PURE values. ``trial_moves`` and ``slowdowns`` have the rules.
+
+``trained_s`` is a time on the job's own clock, which runs only during new steps. Other times are
+Unix seconds.
 """
 
 from __future__ import annotations
@@ -32,7 +35,10 @@ class SpeedSamples:
 
 @dataclass(frozen=True)
 class TrialMove:
-    """The job wants to leave ``node``, which has ``rank``. Once it has a ``successor``, the job shows whether that has helped."""
+    """The job wants to leave ``node``, which has ``rank``.
+
+    Once it has a ``successor``, the job shows whether that has helped.
+    """
 
     node: NodePlace
     rank: int

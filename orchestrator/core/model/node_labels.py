@@ -23,7 +23,10 @@ def get_label(labels: NodeLabels, name: str) -> str:
 
 @lru_cache(maxsize=4096)
 def matches_gpu_type(wanted: str, reported: str) -> bool:
-    """Return whether each word of ``wanted`` is a whole word of ``reported``, in any case. RTX4090 also names RTX 4090."""
+    """Return whether each word of ``wanted`` is a whole word of ``reported``, in any case.
+
+    RTX4090 also names RTX 4090.
+    """
     asked = set(_words(wanted))
     found = _words(reported)
     return (asked - BRANDS or asked) <= {*found, *map("".join, pairwise(found))}
@@ -35,8 +38,12 @@ def _words(name: str) -> list[str]:
 
 @dataclass(frozen=True)
 class NodeSelector:
-    """A node must have one of ``gpu_types``, if any are given, and one of the values of each entry in ``labels``. All nodes of the job must
-    agree in the labels ``same``."""
+    """A node must have one of ``gpu_types``, if any are given, and one of the values of each entry
+    in ``labels``.
+
+    All nodes of the job must
+    agree in the labels ``same``.
+    """
 
     gpu_types: tuple[str, ...] = ()
     labels: tuple[tuple[str, frozenset[str]], ...] = ()
@@ -45,13 +52,23 @@ class NodeSelector:
     @property
     def names(self) -> list[str]:
         """The labels that matter."""
-        return list(dict.fromkeys([*([GPU_TYPE] if self.gpu_types else []), *(name for name, _ in self.labels), *self.same]))
+        return list(
+            dict.fromkeys(
+                [
+                    *([GPU_TYPE] if self.gpu_types else []),
+                    *(name for name, _ in self.labels),
+                    *self.same,
+                ]
+            )
+        )
 
     def allows(self, name: str, value: str) -> bool:
         if any(name == other and value not in values for other, values in self.labels):
             return False
         if name == GPU_TYPE:  # GPUs of unknown type count as one type
-            return not self.gpu_types or any(matches_gpu_type(wanted, value) for wanted in self.gpu_types)
+            return not self.gpu_types or any(
+                matches_gpu_type(wanted, value) for wanted in self.gpu_types
+            )
         return bool(value) or name not in self.same
 
     def allows_gpu(self, gpu_type: str) -> bool:
@@ -62,7 +79,11 @@ class NodeSelector:
 
     def beside(self, held: Sequence[NodeLabels]) -> NodeSelector:
         """Return the selector for more nodes of a job that holds nodes with these labels."""
-        agreed = tuple((name, frozenset(get_label(labels, name) for labels in held)) for name in self.same if held)
+        agreed = tuple(
+            (name, frozenset(get_label(labels, name) for labels in held))
+            for name in self.same
+            if held
+        )
         return replace(self, labels=self.labels + agreed)
 
     def only(self, gpu_types: frozenset[str]) -> NodeSelector:
@@ -70,11 +91,20 @@ class NodeSelector:
         return replace(self, labels=(*self.labels, (GPU_TYPE, gpu_types)))
 
     def choices(self) -> tuple[NodeSelector, ...]:
-        """Return the selectors to try in turn. Even a job that may mix GPU types prefers one, because its slowest GPU sets the pace."""
-        return (replace(self, same=(*self.same, GPU_TYPE)), self) if self.gpu_types and GPU_TYPE not in self.same else (self,)
+        """Return the selectors to try in turn.
+
+        Even a job that may mix GPU types prefers one, because its slowest GPU sets the pace.
+        """
+        return (
+            (replace(self, same=(*self.same, GPU_TYPE)), self)
+            if self.gpu_types and GPU_TYPE not in self.same
+            else (self,)
+        )
 
     def in_words(self) -> str:
-        """Return ", GPU type H100, label pool=spot, the same rack", or as much of it as the job asks for."""
+        """Return ", GPU type H100, label pool=spot, the same rack", or as much of it as the job
+        asks for.
+        """
         parts = [f"GPU type {' or '.join(self.gpu_types)}"] if self.gpu_types else []
         parts += [f"label {name}={' or '.join(sorted(values))}" for name, values in self.labels]
         parts += [f"the same {name}" for name in self.same if name != GPU_TYPE]

@@ -29,12 +29,20 @@ class ProgressTotals:
     interrupted_s: float = 0.0
 
     def plus(self, other: ProgressTotals, weight: float = 1.0) -> ProgressTotals:
-        return ProgressTotals(*(own + weight * added for own, added in zip(astuple(self), astuple(other), strict=True)))
+        return ProgressTotals(
+            *(
+                own + weight * added
+                for own, added in zip(astuple(self), astuple(other), strict=True)
+            )
+        )
 
 
 @dataclass(frozen=True)
 class SnapshotLag:
-    """By how many steps the state lags that survives the loss of a rank, and of a node. None: the nodes' memory has no such state."""
+    """By how many steps the state lags that survives the loss of a rank, and of a node.
+
+    None: the nodes' memory has no such state.
+    """
 
     in_memory: int | None
     on_peers: int | None
@@ -43,7 +51,10 @@ class SnapshotLag:
 
     @classmethod
     def of(cls, ranks: Sequence[RankReport]) -> SnapshotLag | None:
-        """Return None unless all nodes report it. Each one counts from its own step, because their reports differ in age."""
+        """Return None unless all nodes report it.
+
+        Each one counts from its own step, because their reports differ in age.
+        """
         nodes = [rank.safe for rank in ranks if rank.safe]
         if not nodes or len(nodes) < len({rank.node_index for rank in ranks}):
             return None
@@ -61,7 +72,10 @@ class SnapshotLag:
 
 @dataclass(frozen=True)
 class JobPace:
-    """``total``: over the whole job. ``recent``: the same with less weight on old steps. ``counted``: the part from ``attempt``."""
+    """``total``: over the whole job.
+
+    ``recent``: the same with less weight on old steps. ``counted``: the part from ``attempt``.
+    """
 
     total: ProgressTotals = ProgressTotals()
     recent: ProgressTotals = ProgressTotals()
@@ -76,31 +90,56 @@ class JobPace:
 
     @property
     def steps_per_second(self) -> float | None:
-        """The speed of recent steps, without pauses and interruptions; None until enough were measured."""
+        """The speed of recent steps, without pauses and interruptions; None until enough were
+        measured.
+        """
         recent = self.recent
-        return recent.steps / recent.stepping_s if self.total.steps >= MIN_STEPS and min(recent.steps, recent.stepping_s) > 0 else None
+        return (
+            recent.steps / recent.stepping_s
+            if self.total.steps >= MIN_STEPS and min(recent.steps, recent.stepping_s) > 0
+            else None
+        )
 
     def seconds_for(self, steps: int) -> float | None:
         """Return how long more steps will take; None until enough were measured.
 
-        Steps take as long as recent ones. Pauses and interruptions are rare, so they count with their average over the whole job."""
+        Steps take as long as recent ones. Pauses and interruptions are rare, so they count with
+        their average over the whole job.
+        """
         total = self.total
         recent = self.recent
         if total.steps < MIN_STEPS or min(total.stepping_s, recent.steps) <= 0:
             return None
         undisturbed_s = steps * (recent.stepping_s / recent.steps + total.pausing_s / total.steps)
-        return undisturbed_s * (1 + total.interrupted_s / max(total.stepping_s + total.pausing_s, SAMPLE * undisturbed_s))
+        return undisturbed_s * (
+            1
+            + total.interrupted_s / max(total.stepping_s + total.pausing_s, SAMPLE * undisturbed_s)
+        )
 
     def after(self, attempt: int, ranks: int, sheet: Timesheet) -> JobPace:
         """Return the pace with what is new in ``sheet``."""
-        seconds = (sum(sheet.settled.get(bucket, 0.0) for bucket in buckets) for buckets in (STEPPING, PAUSING, INTERRUPTED))
+        seconds = (
+            sum(sheet.settled.get(bucket, 0.0) for bucket in buckets)
+            for buckets in (STEPPING, PAUSING, INTERRUPTED)
+        )
         # The first step has its own bucket.
         counted = ProgressTotals(max(0, sheet.steps - 1), *seconds)
         # Drills predict no failures.
         counted = replace(counted, interrupted_s=counted.interrupted_s - sheet.drill_s)
-        new = counted.plus(self.counted, -1.0) if (attempt, sheet.opened_at) == (self.attempt, self.opened_at) else counted
+        new = (
+            counted.plus(self.counted, -1.0)
+            if (attempt, sheet.opened_at) == (self.attempt, self.opened_at)
+            else counted
+        )
         if new.steps < 0 or new.stepping_s < 0:  # a new coordinator has not caught up yet
             return self
         ranks = ranks if new.steps else self.ranks  # reports are incomplete during a recovery
         weight = 0.5 ** (new.stepping_s / HALF_LIFE_S) if ranks == self.ranks else RESIZED
-        return JobPace(self.total.plus(new), new.plus(self.recent, weight), counted, attempt, ranks, sheet.opened_at)
+        return JobPace(
+            self.total.plus(new),
+            new.plus(self.recent, weight),
+            counted,
+            attempt,
+            ranks,
+            sheet.opened_at,
+        )

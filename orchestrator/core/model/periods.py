@@ -1,9 +1,13 @@
-"""Cuts the time that an attempt held its nodes into periods, and spreads its buckets over them. PURE.
+"""Cuts the time that an attempt held its nodes into periods, and spreads its buckets over them.
+
+PURE.
 
 Invariants
 - Periods follow each other without gaps, and the buckets of each add up to its length.
-- A period has one set of nodes and lies within one UTC hour. So it has one price and belongs to one day.
-- A closed period never changes. Later corrections go into the open ones. The one exception is ``write_off_steps``, when a job fails.
+- A period has one set of nodes and lies within one UTC hour. So it has one price and belongs to one
+  day.
+- A closed period never changes. Later corrections go into the open ones. The one exception is
+  ``write_off_steps``, when a job fails.
 """
 
 from __future__ import annotations
@@ -15,7 +19,13 @@ from workers.contract.timesheet import Bucket, Timesheet
 
 HOUR = 3600.0
 # The time of new steps.
-STEPPING = (Bucket.PRODUCTIVE, Bucket.DATA_WAIT, Bucket.COMMUNICATION, Bucket.CHECKPOINT, Bucket.BETWEEN_STEPS)
+STEPPING = (
+    Bucket.PRODUCTIVE,
+    Bucket.DATA_WAIT,
+    Bucket.COMMUNICATION,
+    Bucket.CHECKPOINT,
+    Bucket.BETWEEN_STEPS,
+)
 TINY_S = 1e-5  # above the rounding error of Unix times
 BucketAmounts = dict[Bucket, float]
 
@@ -24,7 +34,9 @@ BucketAmounts = dict[Bucket, float]
 class HardwareShare:
     """The GPUs and cores that an attempt holds on all nodes with the same ``labels``.
 
-    ``booked_as``: they do not train, so their cost goes into this bucket, whatever the job does meanwhile."""
+    ``booked_as``: they do not train, so their cost goes into this bucket, whatever the job does
+    meanwhile.
+    """
 
     gpus: int
     cpus: float
@@ -35,7 +47,10 @@ class HardwareShare:
 
 @dataclass(frozen=True)
 class LedgerPeriod:
-    """``start``: the attempt's creation time plus all earlier periods, in Unix seconds. ``steps``: new steps."""
+    """``start``: the attempt's creation time plus all earlier periods, in Unix seconds.
+
+    ``steps``: new steps.
+    """
 
     number: int
     start: float
@@ -54,7 +69,10 @@ class LedgerPeriod:
 
 @dataclass(frozen=True)
 class AttemptMeter:
-    """What is booked for an attempt. Its time consists of ``lead_in``, ``sheet`` and ``unreported_s``, in that order."""
+    """What is booked for an attempt.
+
+    Its time consists of ``lead_in``, ``sheet`` and ``unreported_s``, in that order.
+    """
 
     read_at: float  # on the server's clock
     open: tuple[LedgerPeriod, ...]  # never empty
@@ -75,7 +93,12 @@ class AttemptMeter:
     @property
     def held_s(self) -> float:
         sheet = self.sheet or Timesheet()
-        return sum(self.lead_in.values()) + sum(sheet.settled.values()) + sheet.pending_s + self.unreported_s
+        return (
+            sum(self.lead_in.values())
+            + sum(sheet.settled.values())
+            + sheet.pending_s
+            + self.unreported_s
+        )
 
 
 @dataclass(frozen=True)
@@ -102,15 +125,24 @@ def add_buckets(*parts: Mapping[Bucket, float]) -> BucketAmounts:
 
 def subtract_buckets(whole: BucketAmounts, part: BucketAmounts) -> BucketAmounts:
     """Subtract ``part``, but not below zero."""
-    return {bucket: left for bucket, amount in whole.items() if (left := amount - part.get(bucket, 0.0)) > 0}
+    return {
+        bucket: left
+        for bucket, amount in whole.items()
+        if (left := amount - part.get(bucket, 0.0)) > 0
+    }
 
 
 def scale_buckets(buckets: BucketAmounts, factor: float) -> BucketAmounts:
     return {bucket: amount * factor for bucket, amount in buckets.items()}
 
 
-def stretch_periods(periods: Sequence[LedgerPeriod], end: float, new_steps: int) -> list[LedgerPeriod]:
-    """Lengthen or shorten ``periods`` so that they reach ``end`` (Unix seconds). ``new_steps`` are spread over the added time."""
+def stretch_periods(
+    periods: Sequence[LedgerPeriod], end: float, new_steps: int
+) -> list[LedgerPeriod]:
+    """Lengthen or shorten ``periods`` so that they reach ``end`` (Unix seconds).
+
+    ``new_steps`` are spread over the added time.
+    """
     result = [period for period in periods if period.start <= end + TINY_S] or [periods[0]]
     steps = new_steps + sum(period.steps for period in periods[len(result) :])
     last = result.pop()
@@ -123,16 +155,23 @@ def stretch_periods(periods: Sequence[LedgerPeriod], end: float, new_steps: int)
 
 
 def fill_periods(
-    periods: Sequence[LedgerPeriod], settled: BucketAmounts, settled_until: float, guesses: Sequence[tuple[Bucket, float]]
+    periods: Sequence[LedgerPeriod],
+    settled: BucketAmounts,
+    settled_until: float,
+    guesses: Sequence[tuple[Bucket, float]],
 ) -> list[LedgerPeriod]:
-    """Spread ``settled`` over the time up to ``settled_until``. ``guesses``: the (bucket, seconds) that follow, in order.
+    """Spread ``settled`` over the time up to ``settled_until``.
 
-    Each period keeps the seconds that it already has, as far as they are settled. New seconds are spread evenly.
+    ``guesses``: the (bucket, seconds) that follow, in order. Each period keeps the seconds that it
+    already has, as far as they are settled. New seconds are spread evenly.
     """
     rooms = [overlap_s(period.start, period.end, period.start, settled_until) for period in periods]
     kept = []
     for period, room in zip(periods, rooms, strict=True):
-        own = {bucket: min(amount, settled.get(bucket, 0.0)) for bucket, amount in period.buckets.items()}
+        own = {
+            bucket: min(amount, settled.get(bucket, 0.0))
+            for bucket, amount in period.buckets.items()
+        }
         total = sum(own.values())
         kept.append(scale_buckets(own, room / total) if total > room else own)
         settled = subtract_buckets(settled, kept[-1])
@@ -148,24 +187,43 @@ def fill_periods(
     return result
 
 
-def split_work(period: LedgerPeriod, seconds: float, shares: tuple[HardwareShare, ...]) -> list[LedgerPeriod]:
-    """Return the period and the one that follows it with ``shares``. That one takes over up to ``seconds`` of its work."""
-    work = {bucket: amount for bucket, amount in period.buckets.items() if bucket in (*STEPPING, Bucket.UNMEASURED)}
+def split_work(
+    period: LedgerPeriod, seconds: float, shares: tuple[HardwareShare, ...]
+) -> list[LedgerPeriod]:
+    """Return the period and the one that follows it with ``shares``.
+
+    That one takes over up to ``seconds`` of its work.
+    """
+    work = {
+        bucket: amount
+        for bucket, amount in period.buckets.items()
+        if bucket in (*STEPPING, Bucket.UNMEASURED)
+    }
     work_s = sum(work.values())
     seconds = min(seconds, work_s, period.seconds)
     if not seconds:
         return [period, period.following(shares)]
     moved = scale_buckets(work, seconds / work_s)
     steps = period.steps * seconds / work_s
-    first = replace(period, seconds=period.seconds - seconds, buckets=subtract_buckets(period.buckets, moved), steps=period.steps - steps)
+    first = replace(
+        period,
+        seconds=period.seconds - seconds,
+        buckets=subtract_buckets(period.buckets, moved),
+        steps=period.steps - steps,
+    )
     return [first, replace(first.following(shares), seconds=seconds, buckets=moved, steps=steps)]
 
 
 def write_off_steps(period: LedgerPeriod, steps: float) -> LedgerPeriod:
-    """Book the period's last ``steps`` as lost, with their share of its time. More steps than it has take all of that time."""
+    """Book the period's last ``steps`` as lost, with their share of its time.
+
+    More steps than it has take all of that time.
+    """
     share = 1.0 if steps >= period.steps else steps / period.steps
     lost = scale_buckets({bucket: period.buckets.get(bucket, 0.0) for bucket in STEPPING}, share)
-    buckets = add_buckets(subtract_buckets(period.buckets, lost), {Bucket.REPEATED_STEPS: sum(lost.values())})
+    buckets = add_buckets(
+        subtract_buckets(period.buckets, lost), {Bucket.REPEATED_STEPS: sum(lost.values())}
+    )
     return replace(period, buckets=buckets, steps=period.steps * (1 - share))
 
 

@@ -40,7 +40,11 @@ def describe_capacity(have: Capacity, need: Capacity) -> str:
     """Return "2 CPUs, 1 GPU and 6.2 GiB of memory", with GPUs only if ``need`` has some.
 
     Memory other than the needed amount is rounded down, so too little never looks like enough."""
-    memory = have[MEMORY] if have[MEMORY] == need[MEMORY] else math.floor(10 * (have[MEMORY] + ROUNDING)) / 10
+    memory = (
+        have[MEMORY]
+        if have[MEMORY] == need[MEMORY]
+        else math.floor(10 * (have[MEMORY] + ROUNDING)) / 10
+    )
     gpus = f", {format_quantity(have[GPUS], 'GPU')}" if need[GPUS] else ""
     return f"{format_quantity(have[CPUS], 'CPU')}{gpus} and {memory:g} GiB of memory"
 
@@ -51,7 +55,10 @@ def format_quantity(amount: float, noun: str) -> str:
 
 @dataclass(frozen=True)
 class NodeRequirements:
-    """What a job needs of each node. Hashable, because many jobs have the same needs and share the answers."""
+    """What a job needs of each node.
+
+    Hashable, because many jobs have the same needs and share the answers.
+    """
 
     amounts: tuple[tuple[str, float], ...]
     selector: NodeSelector
@@ -82,14 +89,28 @@ class NodeRequirements:
 def node_requirements(resources: Resources) -> NodeRequirements:
     """Return what the job needs on each node. It may mix GPU types only if it lists several."""
     r = resources
-    return _need(r.cpus_per_node, r.gpus_per_node, r.memory_gb, r.gpu_type, tuple(r.node_labels.items()), r.same_label)
+    return _need(
+        r.cpus_per_node,
+        r.gpus_per_node,
+        r.memory_gb,
+        r.gpu_type,
+        tuple(r.node_labels.items()),
+        r.same_label,
+    )
 
 
 @lru_cache(maxsize=10_000)  # equal needs are then the same object, which makes them fast keys
 def _need(
-    cpus: float, gpus: int, memory_gb: float, types: tuple[str, ...], labels: tuple[tuple[str, str], ...], same: str | None
+    cpus: float,
+    gpus: int,
+    memory_gb: float,
+    types: tuple[str, ...],
+    labels: tuple[tuple[str, str], ...],
+    same: str | None,
 ) -> NodeRequirements:
     one_type = gpus and len({name.lower() for name in types}) < 2
     agreed = dict.fromkeys(filter(None, (GPU_TYPE if one_type else None, same)))
-    selector = NodeSelector(types, tuple((name, frozenset({value})) for name, value in labels), tuple(agreed))
+    selector = NodeSelector(
+        types, tuple((name, frozenset({value})) for name, value in labels), tuple(agreed)
+    )
     return NodeRequirements(tuple(make_capacity(cpus, gpus, memory_gb).items()), selector)

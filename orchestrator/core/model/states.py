@@ -40,9 +40,23 @@ _S = JobState
 ACTIVE = (_S.RECOVERING, _S.RUNNING, _S.STARTING, _S.CANCELLING, _S.PENDING, _S.SUSPENDED)
 TRANSITIONS: dict[JobState, frozenset[JobState]] = {
     _S.PENDING: frozenset({_S.STARTING, _S.SUSPENDED, _S.CANCELLED, _S.FAILED}),
-    _S.STARTING: frozenset({_S.RUNNING, _S.RECOVERING, _S.PENDING, _S.SUSPENDED, _S.CANCELLING, _S.SUCCEEDED, _S.FAILED}),
-    _S.RUNNING: frozenset({_S.RECOVERING, _S.PENDING, _S.SUSPENDED, _S.CANCELLING, _S.SUCCEEDED, _S.FAILED}),
-    _S.RECOVERING: frozenset({_S.RUNNING, _S.STARTING, _S.PENDING, _S.SUSPENDED, _S.CANCELLING, _S.SUCCEEDED, _S.FAILED}),
+    _S.STARTING: frozenset(
+        {
+            _S.RUNNING,
+            _S.RECOVERING,
+            _S.PENDING,
+            _S.SUSPENDED,
+            _S.CANCELLING,
+            _S.SUCCEEDED,
+            _S.FAILED,
+        }
+    ),
+    _S.RUNNING: frozenset(
+        {_S.RECOVERING, _S.PENDING, _S.SUSPENDED, _S.CANCELLING, _S.SUCCEEDED, _S.FAILED}
+    ),
+    _S.RECOVERING: frozenset(
+        {_S.RUNNING, _S.STARTING, _S.PENDING, _S.SUSPENDED, _S.CANCELLING, _S.SUCCEEDED, _S.FAILED}
+    ),
     _S.SUSPENDED: frozenset({_S.PENDING, _S.CANCELLED}),
     # The job succeeds if all ranks exited with code 0 before the cancel reached them.
     _S.CANCELLING: frozenset({_S.CANCELLED, _S.SUCCEEDED}),
@@ -61,8 +75,10 @@ class DesiredJobState(StrEnum):
 
 
 class AttemptState(StrEnum):
-    """PLANNED: saved, and its group is being created. ACTIVE: its coordinator answers. ENDING: asked to end. REMOVING: its outcome is
-    known, and its actors and placement group are being removed. ENDED: everything is removed."""
+    """PLANNED: saved, and its group is being created. ACTIVE: its coordinator answers. ENDING:
+    asked to end. REMOVING: its outcome is known, and its actors and placement group are being
+    removed. ENDED: everything is removed.
+    """
 
     PLANNED = "PLANNED"
     ACTIVE = "ACTIVE"

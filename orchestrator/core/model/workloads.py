@@ -1,4 +1,7 @@
-"""What the scheduler knows about jobs, and their order inside a project. PURE. Times are Unix seconds."""
+"""What the scheduler knows about jobs, and their order inside a project.
+
+PURE. Times are Unix seconds.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,11 @@ class QueueKey(NamedTuple):
 
 @dataclass(frozen=True)
 class SchedulerConfig:
-    """The operator's choices. A job that has waited ``max_wait_s`` in all is overdue: neither short jobs nor other borrowers pass it."""
+    """The operator's choices.
+
+    A job that has waited ``max_wait_s`` in all is overdue: neither short jobs nor other borrowers
+    pass it.
+    """
 
     order: QueueOrder = "fifo"
     min_run_s: float = 300.0
@@ -57,7 +64,13 @@ class SchedulerConfig:
         if self.order == "fifo":
             return 0
         level = 1 + bisect_right(LEVELS_S, run_s)
-        return 0 if waited_s >= self.max_wait_s else min(level, LATE_LEVEL) if waited_s >= self.max_wait_s / 2 else level
+        return (
+            0
+            if waited_s >= self.max_wait_s
+            else min(level, LATE_LEVEL)
+            if waited_s >= self.max_wait_s / 2
+            else level
+        )
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -139,7 +152,9 @@ class RunningJob(SchedulerWorkload):
 
     @cached_property
     def training(self) -> tuple[str, ...]:
-        return tuple(node for node in self.nodes if node not in self.idle) if self.idle else self.nodes
+        return (
+            tuple(node for node in self.nodes if node not in self.idle) if self.idle else self.nodes
+        )
 
     @cached_property
     def lendable(self) -> float:
@@ -149,7 +164,11 @@ class RunningJob(SchedulerWorkload):
     @property
     def surplus(self) -> int:
         """How many nodes it can give up by shrinking."""
-        return max(0, len(self.training) - self.fewest) if self.moves and self.fewest is not None else 0
+        return (
+            max(0, len(self.training) - self.fewest)
+            if self.moves and self.fewest is not None
+            else 0
+        )
 
     @cached_property
     def cost(self) -> float:

@@ -1,6 +1,7 @@
 """Finds the records that a machine had under another name. PURE.
 
-Release 0.2 named a node by its address. The built-in cluster calls its node local-1 unless other machines can join.
+Release 0.2 named a node by its address. The built-in cluster calls its node local-1 unless other
+machines can join.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from workers.contract.machines import LOOPBACK
 BUILT_IN = "local-1"
 
 
-def find_former_records(records: Mapping[str, NodeRecord], nodes: Sequence[Node]) -> dict[str, tuple[NodeRecord, ...]]:
+def find_former_records(
+    records: Mapping[str, NodeRecord], nodes: Sequence[Node]
+) -> dict[str, tuple[NodeRecord, ...]]:
     """Return the earlier records for each name that has none yet, cordoned ones first."""
     living = [node for node in nodes if node.state is NodeState.READY]
     taken = {node.name for node in living if not node.is_server}
@@ -25,21 +28,40 @@ def find_former_records(records: Mapping[str, NodeRecord], nodes: Sequence[Node]
     for node in living:
         if node.is_server or node.name in records:
             continue
-        as_built_in = _find_beside_head(records) if node.name == BUILT_IN else [BUILT_IN] if node.address in heads else []
+        as_built_in = (
+            _find_beside_head(records)
+            if node.name == BUILT_IN
+            else [BUILT_IN]
+            if node.address in heads
+            else []
+        )
         for name in (node.address, *as_built_in):
             if name in records and name not in taken:
                 former.setdefault(node.name, []).append(records[name])
                 taken.add(name)
-    return {name: tuple(sorted(found, key=lambda record: record.cordon is None)) for name, found in former.items()}
+    return {
+        name: tuple(sorted(found, key=lambda record: record.cordon is None))
+        for name, found in former.items()
+    }
 
 
 def _find_beside_head(records: Mapping[str, NodeRecord]) -> list[str]:
-    """Return the name of the node that last ran on the head's machine, if the cluster was open then."""
+    """Return the name of the node that last ran on the head's machine, if the cluster was open
+    then.
+    """
     head = records.get(HEAD)
     if head is None or head.seen.address == LOOPBACK:
         return []
-    beside = [record for record in records.values() if not record.seen.is_server and record.seen.address == head.seen.address]
-    return [max(beside, key=lambda record: (record.reachable, record.seen_since)).name] if beside else []
+    beside = [
+        record
+        for record in records.values()
+        if not record.seen.is_server and record.seen.address == head.seen.address
+    ]
+    return (
+        [max(beside, key=lambda record: (record.reachable, record.seen_since)).name]
+        if beside
+        else []
+    )
 
 
 def update_names(names: tuple[str, ...], nodes: Sequence[Node]) -> tuple[str, ...]:
@@ -47,7 +69,14 @@ def update_names(names: tuple[str, ...], nodes: Sequence[Node]) -> tuple[str, ..
     if BUILT_IN not in names or any(node.name == BUILT_IN for node in nodes):
         return names
     heads = {node.address for node in nodes if node.head} - {LOOPBACK}
-    present = next((node.name for node in nodes if node.address in heads and not node.is_server and node.name not in names), BUILT_IN)
+    present = next(
+        (
+            node.name
+            for node in nodes
+            if node.address in heads and not node.is_server and node.name not in names
+        ),
+        BUILT_IN,
+    )
     return tuple(present if name == BUILT_IN else name for name in names)
 
 

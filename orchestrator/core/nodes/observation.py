@@ -1,4 +1,7 @@
-"""Updates a node's record from what Ray and the node's monitor report. PURE. Only changes are stored, never samples."""
+"""Updates a node's record from what Ray and the node's monitor report.
+
+PURE. Only changes are stored, never samples.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,15 @@ from dataclasses import replace
 from orchestrator.core.model.entities import Node, NodeState, Wish
 from orchestrator.core.nodes.former_names import find_former_records, inherit_record
 from orchestrator.core.nodes.names import HEAD
-from orchestrator.core.nodes.records import CLOUD, DAY, NodeChange, NodeCordon, NodeReason, NodeRecord, ServerCondition
+from orchestrator.core.nodes.records import (
+    CLOUD,
+    DAY,
+    NodeChange,
+    NodeCordon,
+    NodeReason,
+    NodeRecord,
+    ServerCondition,
+)
 from workers.contract.health import HealthAction, HealthReport, Severity
 from workers.contract.names import short_id
 
@@ -20,8 +31,12 @@ FORGET_S = DAY  # a lost node without a cordon is listed this long
 AWAY = (ServerCondition.UNREACHABLE, ServerCondition.SHUT_DOWN)
 
 
-def observe_nodes(records: Mapping[str, NodeRecord], nodes: Sequence[Node], now: float) -> dict[str, NodeChange]:
-    """Begin a change for each known or new machine, and for the head, with what Ray lists under its name."""
+def observe_nodes(
+    records: Mapping[str, NodeRecord], nodes: Sequence[Node], now: float
+) -> dict[str, NodeChange]:
+    """Begin a change for each known or new machine, and for the head, with what Ray lists under its
+    name.
+    """
     former = find_former_records(records, nodes)
     replaced = {record.name for found in former.values() for record in found}
     known = {name: record for name, record in records.items() if name not in replaced}
@@ -31,10 +46,16 @@ def observe_nodes(records: Mapping[str, NodeRecord], nodes: Sequence[Node], now:
         if _is_recorded(node, known.get(node.name)):
             listed.setdefault(node.name, []).append(node)
     # If all ids are new, Ray itself has restarted, so we blame no node.
-    same_cluster = any(name in known and node.id in known[name].ids for name, found in listed.items() for node in found)
+    same_cluster = any(
+        name in known and node.id in known[name].ids
+        for name, found in listed.items()
+        for node in found
+    )
     changes = {}
     for name in sorted(known.keys() | listed.keys()):
-        change = changes[name] = NodeChange(known.get(name) or NodeRecord(name, listed[name][0], now), now)
+        change = changes[name] = NodeChange(
+            known.get(name) or NodeRecord(name, listed[name][0], now), now
+        )
         change.former = former.get(name, ())
         _see(change, listed.get(name, ()), same_cluster)
     return changes
@@ -52,7 +73,11 @@ def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None
     # True for most nodes in most passes.
     if len(listed) == 1 and listed[0] == old.seen and old.seen.id in old.ids:
         return
-    living = {node.id: replace(node, stopped_ids=()) if node.stopped_ids else node for node in listed if node.state is NodeState.READY}
+    living = {
+        node.id: replace(node, stopped_ids=()) if node.stopped_ids else node
+        for node in listed
+        if node.state is NodeState.READY
+    }
     before = _learn_shutdowns(change, listed) if old.ids and old.reachable else ()
     new_ids = [node.id for node in listed if node.id not in old.ids]
     if new_ids:
@@ -75,47 +100,89 @@ def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None
     if living:
         change.log(NodeReason.JOINED, f"it joined the cluster from {change.record.seen.address}")
     elif on_purpose:
-        stopped = ServerCondition.SHUT_DOWN.condition(HealthAction.RECORD, "Sigterm", "It was shut down.", "Start it again.", change.now)
+        stopped = ServerCondition.SHUT_DOWN.condition(
+            HealthAction.RECORD, "Sigterm", "It was shut down.", "Start it again.", change.now
+        )
         change.set_condition(ServerCondition.SHUT_DOWN, replace(stopped, severity=Severity.INFO))
     else:
         last = max(listed, key=lambda node: node.id == old.seen.id, default=None)
         why = "; ".join(last.conditions) if last else "Ray no longer lists it"
         remedy = "Check its power and network, and start its `keepstep join`, service or pod again."
-        lost = ServerCondition.UNREACHABLE.condition(HealthAction.WARN, "NodeLost", "It left the cluster.", remedy, change.now, why)
+        lost = ServerCondition.UNREACHABLE.condition(
+            HealthAction.WARN, "NodeLost", "It left the cluster.", remedy, change.now, why
+        )
         change.set_condition(ServerCondition.UNREACHABLE, lost)
 
 
 def _learn_shutdowns(change: NodeChange, listed: Sequence[Node]) -> Sequence[Node]:
-    """Return the record's workers, with a mark on those that have got SIGTERM since. They may be gone, and even replaced, by now."""
-    stopping = {node.id for node in listed if node.shuts_down}.union(*(node.stopped_ids for node in listed))
+    """Return the record's workers, with a mark on those that have got SIGTERM since.
+
+    They may be gone, and even replaced, by now.
+    """
+    stopping = {node.id for node in listed if node.shuts_down}.union(
+        *(node.stopped_ids for node in listed)
+    )
     workers = change.record.workers
     for worker in workers:
         if worker.id in stopping and not worker.shuts_down and not worker.is_server:
-            change.log(NodeReason.SHUTDOWN, f"its worker at {worker.address} was asked to stop, so its jobs save or move")
-    return [replace(worker, shuts_down=True) if worker.id in stopping else worker for worker in workers]
+            change.log(
+                NodeReason.SHUTDOWN,
+                f"its worker at {worker.address} was asked to stop, so its jobs save or move",
+            )
+    return [
+        replace(worker, shuts_down=True) if worker.id in stopping else worker for worker in workers
+    ]
 
 
 def _set_workers(change: NodeChange, workers: Sequence[Node]) -> None:
     if not workers:
-        change.set(seen=replace(change.record.seen, state=NodeState.UNREACHABLE, free_cpus=0, free_gpus=0, free_memory_gb=0, siblings=()))
+        change.set(
+            seen=replace(
+                change.record.seen,
+                state=NodeState.UNREACHABLE,
+                free_cpus=0,
+                free_gpus=0,
+                free_memory_gb=0,
+                siblings=(),
+            )
+        )
     else:
-        change.set(seen=replace(workers[-1], siblings=tuple(workers[:-1])) if len(workers) > 1 else workers[0])
+        change.set(
+            seen=replace(workers[-1], siblings=tuple(workers[:-1]))
+            if len(workers) > 1
+            else workers[0]
+        )
 
 
 def _follow_workers(change: NodeChange, before: Sequence[Node], living: Mapping[str, Node]) -> None:
     """Note which workers have joined or left a machine that has stayed in the cluster."""
     known = {worker.id for worker in before}
-    workers = {old.id: _keep_overlap(old, living[old.id], change.now) for old in before if old.id in living}
-    workers |= {node.id: _add_worker(change, node) for node in living.values() if node.id not in known}
+    workers = {
+        old.id: _keep_overlap(old, living[old.id], change.now) for old in before if old.id in living
+    }
+    workers |= {
+        node.id: _add_worker(change, node) for node in living.values() if node.id not in known
+    }
     successors = set()
     for gone in (worker for worker in before if worker.id not in living and not worker.shuts_down):
-        successor = next((node for node in workers.values() if (node.overlaps_since or 0.0) > (gone.overlaps_since or 0.0)), None)
+        successor = next(
+            (
+                node
+                for node in workers.values()
+                if (node.overlaps_since or 0.0) > (gone.overlaps_since or 0.0)
+            ),
+            None,
+        )
         if successor is None:
             _miss_worker(change, gone)
         else:
             workers[successor.id] = replace(successor, overlaps_since=None)
             successors.add(successor.id)
-            change.log(NodeReason.LOST, f"its worker at {gone.address} left the cluster, and a newer one runs at {successor.address}")
+            change.log(
+                NodeReason.LOST,
+                f"its worker at {gone.address} left the cluster, "
+                f"and a newer one runs at {successor.address}",
+            )
     if successors == workers.keys():  # the machine was back before Ray noticed its loss
         change.set(notice=None, losses=(*change.record.losses, change.now))
     _set_workers(change, list(workers.values()))
@@ -129,7 +196,9 @@ def _keep_overlap(old: Node, node: Node, now: float) -> Node:
 def _add_worker(change: NodeChange, node: Node) -> Node:
     change.set(seen_since=change.now)
     change.log(NodeReason.JOINED, f"a worker joined the cluster from {node.address}")
-    missing = next((one for one in change.record.found if one.type == ServerCondition.UNREACHABLE), None)
+    missing = next(
+        (one for one in change.record.found if one.type == ServerCondition.UNREACHABLE), None
+    )
     if missing is None:
         return replace(node, overlaps_since=change.now)
     change.set_condition(ServerCondition.UNREACHABLE, None, missing.subject)
@@ -139,7 +208,9 @@ def _add_worker(change: NodeChange, node: Node) -> Node:
 def _miss_worker(change: NodeChange, gone: Node) -> None:
     message = f"Its worker at {gone.address} left the cluster."
     remedy = "Start that worker again, unless you removed it on purpose."
-    lost = ServerCondition.UNREACHABLE.condition(HealthAction.WARN, "NodeLost", message, remedy, change.now)
+    lost = ServerCondition.UNREACHABLE.condition(
+        HealthAction.WARN, "NodeLost", message, remedy, change.now
+    )
     change.set_condition(ServerCondition.UNREACHABLE, lost, f"worker {short_id(gone.id)}")
     change.log(NodeReason.LOST, f"only its worker at {gone.address} left the cluster")
 
@@ -153,7 +224,11 @@ def apply_health_report(change: NodeChange, report: HealthReport) -> None:
             change.log(NodeReason.CONDITION_BEGAN, f"{condition.type}: {condition.message}")
     for key in sorted(old.keys() - new.keys()):
         change.log(NodeReason.CONDITION_ENDED, " of ".join(filter(None, key)))
-    ignored = tuple(key for key in change.record.ignored if key in new or key in {(c.type, c.subject) for c in change.record.found})
+    ignored = tuple(
+        key
+        for key in change.record.ignored
+        if key in new or key in {(c.type, c.subject) for c in change.record.found}
+    )
     change.set(reported=report.conditions, monitor_memory=report.memory, ignored=ignored)
     if report.settled:
         change.set(unavailable_checks=report.unavailable_checks)
@@ -161,16 +236,41 @@ def apply_health_report(change: NodeChange, report: HealthReport) -> None:
 
 
 def _learn_notice(change: NodeChange, report: HealthReport) -> None:
-    """Drain a machine that the cloud takes away. It has no fault, so the circuit breaker neither counts nor stops this."""
+    """Drain a machine that the cloud takes away.
+
+    It has no fault, so the circuit breaker neither counts nor stops this.
+    """
     known = change.record.notice
     if report.notice is not None and known is None and change.record.reachable:
-        change.set(notice=NodeCordon(Wish.DRAINING, CLOUD, report.notice.text, change.now, report.at + report.notice.left_s))
-        change.log(NodeReason.DRAINING, f"{report.notice.text} in {max(0.0, report.notice.left_s):.0f} s")
-    elif report.notice is None and known is not None and change.now > (known.deadline or 0.0) + WITHDRAWN_S:
+        change.set(
+            notice=NodeCordon(
+                Wish.DRAINING,
+                CLOUD,
+                report.notice.text,
+                change.now,
+                report.at + report.notice.left_s,
+            )
+        )
+        change.log(
+            NodeReason.DRAINING, f"{report.notice.text} in {max(0.0, report.notice.left_s):.0f} s"
+        )
+    elif (
+        report.notice is None
+        and known is not None
+        and change.now > (known.deadline or 0.0) + WITHDRAWN_S
+    ):
         change.set(notice=None)
         change.log(NodeReason.UNCORDONED, "the cloud has withdrawn its notice")
 
 
 def is_forgotten(record: NodeRecord, now: float) -> bool:
-    """Return whether a lost node is no longer worth listing: a person cleared it, or it has been gone for a day. A cordon keeps it."""
-    return not record.reachable and record.cordon is None and (not record.found or now - record.seen_since > FORGET_S)
+    """Return whether a lost node is no longer worth listing: a person cleared it, or it has been
+    gone for a day.
+
+    A cordon keeps it.
+    """
+    return (
+        not record.reachable
+        and record.cordon is None
+        and (not record.found or now - record.seen_since > FORGET_S)
+    )

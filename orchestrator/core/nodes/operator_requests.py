@@ -1,34 +1,75 @@
-"""What people can ask of a node. PURE. Each verb only changes the record; the reconciler does the work."""
+"""What people can ask of a node.
+
+PURE. Each verb only changes the record; the reconciler does the work.
+"""
 
 from __future__ import annotations
 
 from orchestrator.core.model.entities import Wish
 from orchestrator.core.nodes.advice import format_node_command
-from orchestrator.core.nodes.records import EVENT_OF, NodeChange, NodeCordon, NodeReason, PendingCheck, PendingClear, ServerCondition
+from orchestrator.core.nodes.records import (
+    EVENT_OF,
+    NodeChange,
+    NodeCordon,
+    NodeReason,
+    PendingCheck,
+    PendingClear,
+    ServerCondition,
+)
 from orchestrator.errors import RefusedError
 from workers.contract.health import CheckLevel
 
 
 def cordon_node(change: NodeChange, reason: str, wish: Wish, deadline: float | None = None) -> None:
-    """Cordon or drain the node. This replaces a person's earlier wish, so a cordon stops a drain. ``deadline``: see ``NodeCordon``."""
+    """Cordon or drain the node.
+
+    This replaces a person's earlier wish, so a cordon stops a drain. ``deadline``: see
+    ``NodeCordon``.
+    """
     old = change.record.manual
-    if old is None or (old.wish, old.owner, old.reason, old.deadline) != (wish, change.actor, reason, deadline):
+    if old is None or (old.wish, old.owner, old.reason, old.deadline) != (
+        wish,
+        change.actor,
+        reason,
+        deadline,
+    ):
         change.set(manual=NodeCordon(wish, change.actor, reason, change.now, deadline))
-        change.log(EVENT_OF[wish], reason if deadline is None else f"{reason} (deadline in {deadline - change.now:.0f} s)")
+        change.log(
+            EVENT_OF[wish],
+            reason if deadline is None else f"{reason} (deadline in {deadline - change.now:.0f} s)",
+        )
 
 
 def uncordon_node(change: NodeChange, reason: str, force: bool) -> None:
-    """Lift all cordons. KeepStep's stays while a fault is proven, unless ``force``. Raises Refused if that leaves nothing to lift."""
+    """Lift all cordons.
+
+    KeepStep's stays while a fault is proven, unless ``force``. Raises Refused if that leaves
+    nothing to lift.
+    """
     record = change.record
-    proven = [fault for fault in record.faults if fault.type not in (ServerCondition.SUSPECT, ServerCondition.FLAPPING)]
+    proven = [
+        fault
+        for fault in record.faults
+        if fault.type not in (ServerCondition.SUSPECT, ServerCondition.FLAPPING)
+    ]
     if record.cordon is None:
         return
     if record.cordons == [record.notice]:
-        raise RefusedError("node_unhealthy", f"node {record.name} goes away: {record.cordon.reason}. It takes jobs again if it comes back")
+        raise RefusedError(
+            "node_unhealthy",
+            f"node {record.name} goes away: {record.cordon.reason}. "
+            "It takes jobs again if it comes back",
+        )
     if proven and not force and record.automatic is not None:
         if record.manual is None:
-            remedy = f"Repair it and run {format_node_command('clear', record.name)}. To use it as it is, add --force"
-            raise RefusedError("node_unhealthy", f"node {record.name} still has a fault: {proven[0].message.rstrip('.')}. {remedy}")
+            remedy = (
+                f"Repair it and run {format_node_command('clear', record.name)}. "
+                "To use it as it is, add --force"
+            )
+            raise RefusedError(
+                "node_unhealthy",
+                f"node {record.name} still has a fault: {proven[0].message.rstrip('.')}. {remedy}",
+            )
         change.set(manual=None)
         change.log(NodeReason.UNCORDONED, f"{reason} (KeepStep's own cordon stays)")
         return
@@ -40,31 +81,66 @@ def uncordon_node(change: NodeChange, reason: str, force: bool) -> None:
 
 
 def request_check(change: NodeChange, reason: str, busy: bool) -> None:
-    """Ask for a check: under load if the node is cordoned and no job holds it (``busy``), else a quick one. Raises Refused."""
+    """Ask for a check: under load if the node is cordoned and no job holds it (``busy``), else a
+    quick one.
+
+    Raises Refused.
+    """
     record = change.record
     if not record.is_worker:
-        why = "it is not a worker" if record.reachable else "it is not in the cluster. Let it rejoin first"
-        raise RefusedError("node_not_checkable", f"node {record.name} cannot be checked, because {why}")
+        why = (
+            "it is not a worker"
+            if record.reachable
+            else "it is not in the cluster. Let it rejoin first"
+        )
+        raise RefusedError(
+            "node_not_checkable", f"node {record.name} cannot be checked, because {why}"
+        )
     load = record.cordon is not None and not busy
     if record.pending_check is None or record.pending_check.level is CheckLevel.QUICK:
-        change.set(pending_check=PendingCheck(CheckLevel.LOAD if load else CheckLevel.QUICK, change.now, network=True, jobs_wait=load))
+        change.set(
+            pending_check=PendingCheck(
+                CheckLevel.LOAD if load else CheckLevel.QUICK,
+                change.now,
+                network=True,
+                jobs_wait=load,
+            )
+        )
     change.log(NodeReason.CHECK_REQUESTED, reason)
 
 
 def request_clear(change: NodeChange, reason: str, condition: str | None) -> None:
-    """End the conditions of one type, or all. Cordons stay, and KeepStep checks the node before it lifts its own. Raises Refused."""
+    """End the conditions of one type, or all.
+
+    Cordons stay, and KeepStep checks the node before it lifts its own. Raises Refused.
+    """
     record = change.record
     types = sorted({c.type for c in record.conditions})
     if condition is not None and condition not in types:
         has = f"it has {', '.join(types)}" if types else "it has none"
-        raise RefusedError("no_such_condition", f"node {record.name} has no condition of the type {condition!r}; {has}", "condition")
+        raise RefusedError(
+            "no_such_condition",
+            f"node {record.name} has no condition of the type {condition!r}; {has}",
+            "condition",
+        )
     if record.reachable and any(condition in (None, c.type) for c in record.reported):
-        if record.pending_clear is not None and condition not in (None, record.pending_clear.condition):
-            raise RefusedError("clear_pending", f"node {record.name} is still clearing other conditions; try again in a few seconds")
+        if record.pending_clear is not None and condition not in (
+            None,
+            record.pending_clear.condition,
+        ):
+            raise RefusedError(
+                "clear_pending",
+                f"node {record.name} is still clearing other conditions; "
+                "try again in a few seconds",
+            )
         change.set(pending_clear=PendingClear(condition, change.now))
     if condition in (None, ServerCondition.SUSPECT, ServerCondition.FLAPPING):
         _forgive(change)
-    change.set(found=tuple(c for c in change.record.found if condition not in (None, c.type)), checks_since_pass=0, returns=())
+    change.set(
+        found=tuple(c for c in change.record.found if condition not in (None, c.type)),
+        checks_since_pass=0,
+        returns=(),
+    )
     change.log(NodeReason.CLEARED, f"{condition or 'all conditions'}: {reason}")
 
 

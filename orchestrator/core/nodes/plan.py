@@ -1,9 +1,11 @@
 """Makes one plan for all nodes: learns the news, then cordons, checks and takes back. PURE.
 
 Invariants
-- KeepStep acts on the conditions that hold now, never on an event, and never touches a person's cordon.
-- A circuit breaker stops automatic cordons once they have hit half of the nodes within ``BREAKER_WINDOW_S``. So many faults at once
-  usually have one cause, or come from a wrong rule. It resets itself once all nodes have been well for ``BREAKER_CALM_S``.
+- KeepStep acts on the conditions that hold now, never on an event, and never touches a person's
+  cordon.
+- A circuit breaker stops automatic cordons once they have hit half of the nodes within
+  ``BREAKER_WINDOW_S``. So many faults at once usually have one cause, or come from a wrong rule. It
+  resets itself once all nodes have been well for ``BREAKER_CALM_S``.
 """
 
 from __future__ import annotations
@@ -63,7 +65,8 @@ class NodePlanInput:
 class NodePlan:
     """What to save in one transaction.
 
-    ``alarms``: the fields of ``ClusterAlarms`` that change. ``events``: those about the whole cluster.
+    ``alarms``: the fields of ``ClusterAlarms`` that change. ``events``: those about the whole
+    cluster.
     """
 
     changes: Sequence[NodeChange] = ()
@@ -77,7 +80,10 @@ class NodePlan:
 
 
 def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
-    """Return what to save. The work to do afterwards is in the records: their pending checks and clears."""
+    """Return what to save.
+
+    The work to do afterwards is in the records: their pending checks and clears.
+    """
     changes = observe_nodes(world.records, world.nodes, now)
     names = {node_id: name for name, change in changes.items() for node_id in change.record.ids}
     blamed: dict[str | None, list[tuple[int, Incident]]] = {}
@@ -85,7 +91,12 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
         blamed.setdefault(names.get(incident.blamed_node or ""), []).append((number, incident))
     strikes = {}
     busy = {names.get(node_id) for node_id in world.busy}
-    moves = [(job, result) for job in world.jobs for result in job.turn.node_history.results if result.has_helped]
+    moves = [
+        (job, result)
+        for job in world.jobs
+        for result in job.turn.node_history.results
+        if result.has_helped
+    ]
     for job, result in sorted(moves, key=lambda move: move[1].at):
         left = names.get(result.node_id)
         if left:
@@ -98,19 +109,38 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
         if name in world.checked:
             checks.finish_check(change, world.checked[name], name in busy)
         apply_proofs(change, world.proofs)
-        strikes[name] = suspects.add_strikes(change, blamed.get(name, ()), world.bundles, world.submitters)
+        strikes[name] = suspects.add_strikes(
+            change, blamed.get(name, ()), world.bundles, world.submitters
+        )
     needed = find_needed_nodes([change.record for change in changes.values()], world.jobs)
     tripped = _cordon_all(changes.values(), world.alarms, needed, now)
     for name, change in changes.items():
-        checks.request_due_check(change, world.reports.get(name), strikes[name], name in busy, name in needed)
-    listed = {node.name for node in world.nodes if not (node.is_server and node.state is NodeState.READY)}
-    forget = [c.record for name, c in changes.items() if name not in listed and not c.changed and is_forgotten(c.record, now)]
-    alarms, events = _alarms([change.record for change in changes.values()], world.alarms, tripped, now)
-    return NodePlan([change for change in changes.values() if change.changed], forget, alarms, events)
+        checks.request_due_check(
+            change, world.reports.get(name), strikes[name], name in busy, name in needed
+        )
+    listed = {
+        node.name for node in world.nodes if not (node.is_server and node.state is NodeState.READY)
+    }
+    forget = [
+        c.record
+        for name, c in changes.items()
+        if name not in listed and not c.changed and is_forgotten(c.record, now)
+    ]
+    alarms, events = _alarms(
+        [change.record for change in changes.values()], world.alarms, tripped, now
+    )
+    return NodePlan(
+        [change for change in changes.values() if change.changed], forget, alarms, events
+    )
 
 
-def _cordon_all(changes: Collection[NodeChange], alarms: ClusterAlarms, needed: Collection[str], now: float) -> bool:
-    """Cordon or drain the nodes with faults, as far as the breaker allows. Return whether it has tripped."""
+def _cordon_all(
+    changes: Collection[NodeChange], alarms: ClusterAlarms, needed: Collection[str], now: float
+) -> bool:
+    """Cordon or drain the nodes with faults, as far as the breaker allows.
+
+    Return whether it has tripped.
+    """
     workers = [change for change in changes if change.record.seen.cpus > 0]
     excused = suspects.find_excused_strikes(change.record for change in workers)
     open_nodes = sum(change.record.takes_jobs for change in workers)
@@ -135,27 +165,46 @@ def _cordon_all(changes: Collection[NodeChange], alarms: ClusterAlarms, needed: 
 
 
 def _lift_precaution(change: NodeChange) -> None:
-    strikes = tuple(strike for strike in change.record.strikes if strike.cause not in suspects.LOSS_CAUSES)
-    change.set(automatic=None, uncordoned_at=change.now, pending_check=None, losses=(), strikes=strikes)
-    change.log(NodeReason.UNCORDONED, "a job needs it, and it had no fault besides leaving the cluster")
+    strikes = tuple(
+        strike for strike in change.record.strikes if strike.cause not in suspects.LOSS_CAUSES
+    )
+    change.set(
+        automatic=None, uncordoned_at=change.now, pending_check=None, losses=(), strikes=strikes
+    )
+    change.log(
+        NodeReason.UNCORDONED, "a job needs it, and it had no fault besides leaving the cluster"
+    )
 
 
 def _counts_for_breaker(record: NodeRecord, alarms: ClusterAlarms, now: float) -> bool:
     """Routine checks are spread over time, so a common cause takes longer to show in them."""
     if record.automatic is None:
         return False
-    window_s = checks.FRESH_S if any(c.type == ServerCondition.CHECK_FAILED for c in record.found) else BREAKER_WINDOW_S
+    window_s = (
+        checks.FRESH_S
+        if any(c.type == ServerCondition.CHECK_FAILED for c in record.found)
+        else BREAKER_WINDOW_S
+    )
     return record.automatic.at > max(now - window_s, alarms.breaker_reset_at or 0.0)
 
 
 def _cordon(change: NodeChange, may_drain: bool) -> None:
-    """Make KeepStep's cordon match the worst fault. When all faults have ended, jobs may stay, but the cordon lasts until a check."""
+    """Make KeepStep's cordon match the worst fault.
+
+    When all faults have ended, jobs may stay, but the cordon lasts until a check.
+    """
     old = change.record.automatic
     faults = change.record.faults
     wish = WISH_OF[faults[0].action] if faults and may_drain else Wish.CORDONED
-    is_precaution = all(fault.type == ServerCondition.FLAPPING for fault in faults) and (old is None or old.is_precaution)
+    is_precaution = all(fault.type == ServerCondition.FLAPPING for fault in faults) and (
+        old is None or old.is_precaution
+    )
     if old is None or (old.wish, wish) == (Wish.CORDONED, Wish.DRAINING):
-        change.set(automatic=NodeCordon(wish, KEEPSTEP, faults[0].message, change.now, is_precaution=is_precaution))
+        change.set(
+            automatic=NodeCordon(
+                wish, KEEPSTEP, faults[0].message, change.now, is_precaution=is_precaution
+            )
+        )
         change.log(EVENT_OF[wish], faults[0].message)
     else:
         change.set(automatic=replace(old, wish=wish, is_precaution=is_precaution))
@@ -164,7 +213,9 @@ def _cordon(change: NodeChange, may_drain: bool) -> None:
 def _has_calmed(records: Sequence[NodeRecord], tripped_at: float, now: float) -> bool:
     """Return whether the cordoned nodes have been back for a while, and no node has a fault."""
     returned_at = max((record.uncordoned_at or 0.0 for record in records), default=0.0)
-    is_any_sick = any(record.is_worker and (record.automatic or record.faults) for record in records)
+    is_any_sick = any(
+        record.is_worker and (record.automatic or record.faults) for record in records
+    )
     return not is_any_sick and tripped_at < returned_at <= now - BREAKER_CALM_S
 
 
@@ -179,9 +230,16 @@ def _alarms(
     elif old.breaker_since is not None and _has_calmed(records, old.breaker_since, now):
         changed |= {"breaker_since": None, "breaker_reset_at": now}
         events.append(
-            NodeEventRecord(None, now, NodeReason.BREAKER_RESET, "all nodes are well again, so KeepStep resumes automatic cordons")
+            NodeEventRecord(
+                None,
+                now,
+                NodeReason.BREAKER_RESET,
+                "all nodes are well again, so KeepStep resumes automatic cordons",
+            )
         )
-    kept_out = (record.automatic or (record.is_worker and record.lacks_storage) for record in records)
+    kept_out = (
+        record.automatic or (record.is_worker and record.lacks_storage) for record in records
+    )
     no_node = not any(record.takes_jobs for record in records) and any(kept_out)
     if no_node and old.no_node_since is None:
         changed["no_node_since"] = now

@@ -1,6 +1,7 @@
 """What KeepStep stores about a node. PURE values. Times are Unix seconds.
 
-Records are keyed by the node's name, because Ray gives a node a new id at each start. The workers of one machine share a record.
+Records are keyed by the node's name, because Ray gives a node a new id at each start. The workers
+of one machine share a record.
 """
 
 from __future__ import annotations
@@ -11,7 +12,15 @@ from enum import StrEnum
 from typing import Any
 
 from orchestrator.core.model.entities import Node, NodeState, Wish
-from workers.contract.health import CheckLevel, CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, Severity
+from workers.contract.health import (
+    CheckLevel,
+    CheckResult,
+    CheckStatus,
+    Condition,
+    ConditionStatus,
+    HealthAction,
+    Severity,
+)
 
 KEEPSTEP = "keepstep"  # the owner of automatic cordons, and the actor of automatic events
 CLOUD = "the cloud"  # the owner of a spot notice
@@ -20,7 +29,10 @@ WISH_OF = {HealthAction.CORDON: Wish.CORDONED, HealthAction.DRAIN: Wish.DRAINING
 
 
 class ServerCondition(StrEnum):
-    """Types of the conditions that the server finds itself. All others come from the node's monitor."""
+    """Types of the conditions that the server finds itself.
+
+    All others come from the node's monitor.
+    """
 
     UNREACHABLE = "Unreachable"
     SHUT_DOWN = "ShutDown"  # instead of Unreachable, after SIGTERM
@@ -31,11 +43,34 @@ class ServerCondition(StrEnum):
     STORAGE_NOT_SHARED = "StorageNotShared"
     STORAGE_UNVERIFIED = "StorageUnverified"
 
-    def condition(self, action: HealthAction, reason: str, message: str, remedy: str, now: float, evidence: str = "") -> Condition:
-        severity = Severity.CRITICAL if action in WISH_OF or self is ServerCondition.UNREACHABLE else Severity.WARNING
+    def condition(
+        self,
+        action: HealthAction,
+        reason: str,
+        message: str,
+        remedy: str,
+        now: float,
+        evidence: str = "",
+    ) -> Condition:
+        severity = (
+            Severity.CRITICAL
+            if action in WISH_OF or self is ServerCondition.UNREACHABLE
+            else Severity.WARNING
+        )
         if action is HealthAction.RECORD:
             severity = Severity.INFO
-        return Condition(self.value, "", ConditionStatus.TRUE, reason, message, now, severity, action, remedy, evidence)
+        return Condition(
+            self.value,
+            "",
+            ConditionStatus.TRUE,
+            reason,
+            message,
+            now,
+            severity,
+            action,
+            remedy,
+            evidence,
+        )
 
 
 class NodeReason(StrEnum):
@@ -106,7 +141,11 @@ class NodeStrike:
 
 @dataclass(frozen=True)
 class PendingCheck:
-    """A check that is due or running. ``network``: include an all-reduce with other nodes. ``jobs_wait``: new jobs wait for the result."""
+    """A check that is due or running.
+
+    ``network``: include an all-reduce with other nodes. ``jobs_wait``: new jobs wait for the
+    result.
+    """
 
     level: CheckLevel
     at: float
@@ -136,12 +175,21 @@ class FinishedCheck:
     def status(self) -> CheckStatus:
         """The worst of its results."""
         found = {result.status for result in self.results}
-        return next((s for s in (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.PASSED) if s in found), CheckStatus.UNKNOWN)
+        return next(
+            (
+                s
+                for s in (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.PASSED)
+                if s in found
+            ),
+            CheckStatus.UNKNOWN,
+        )
 
 
 @dataclass(frozen=True)
 class NodeRecord:
-    """People own ``manual`` and KeepStep owns ``automatic``, so a node that heals does not lose an operator's cordon."""
+    """People own ``manual`` and KeepStep owns ``automatic``, so a node that heals does not lose an
+    operator's cordon.
+    """
 
     name: str
     seen: Node  # its newest worker, as Ray last listed it
@@ -181,11 +229,15 @@ class NodeRecord:
 
     @property
     def cordons(self) -> list[NodeCordon]:
-        return [cordon for cordon in (self.notice, self.manual, self.automatic) if cordon is not None]
+        return [
+            cordon for cordon in (self.notice, self.manual, self.automatic) if cordon is not None
+        ]
 
     @property
     def cordon(self) -> NodeCordon | None:
-        """The cordon that decides: a drain before a plain cordon, then the cloud's, a person's, and KeepStep's."""
+        """The cordon that decides: a drain before a plain cordon, then the cloud's, a person's, and
+        KeepStep's.
+        """
         return max(self.cordons, key=lambda cordon: cordon.wish is Wish.DRAINING, default=None)
 
     @property
@@ -217,7 +269,12 @@ class NodeRecord:
 
     @property
     def takes_jobs(self) -> bool:
-        return self.is_worker and self.cordon is None and not self.lacks_storage and not self.is_shutting_down
+        return (
+            self.is_worker
+            and self.cordon is None
+            and not self.lacks_storage
+            and not self.is_shutting_down
+        )
 
     @property
     def lacks_storage(self) -> bool:
@@ -226,12 +283,19 @@ class NodeRecord:
     @property
     def conditions(self) -> list[Condition]:
         """All conditions, the worst first."""
-        return sorted((*self.reported, *self.found), key=lambda c: (-list(HealthAction).index(c.action), c.since))
+        return sorted(
+            (*self.reported, *self.found),
+            key=lambda c: (-list(HealthAction).index(c.action), c.since),
+        )
 
     @property
     def faults(self) -> list[Condition]:
         """The conditions that call for a cordon or a drain, the worst first."""
-        return [c for c in self.conditions if c.action in WISH_OF and (c.type, c.subject) not in self.ignored]
+        return [
+            c
+            for c in self.conditions
+            if c.action in WISH_OF and (c.type, c.subject) not in self.ignored
+        ]
 
     @property
     def suspicion(self) -> Condition | None:
@@ -272,9 +336,13 @@ class NodeChange:
             self.record = replace(self.record, **fields)
 
     def log(self, reason: NodeReason, message: str) -> None:
-        self.events.append(NodeEventRecord(self.record.name, self.now, reason.value, message, self.actor))
+        self.events.append(
+            NodeEventRecord(self.record.name, self.now, reason.value, message, self.actor)
+        )
 
-    def set_condition(self, kind: ServerCondition, condition: Condition | None, subject: str = "") -> None:
+    def set_condition(
+        self, kind: ServerCondition, condition: Condition | None, subject: str = ""
+    ) -> None:
         """Begin, update or (None) end one of the server's conditions. An update keeps its start."""
         found = {(c.type, c.subject): c for c in self.record.found}
         key = (kind.value, subject)

@@ -1,7 +1,7 @@
 """Keeps jobs off nodes that do not share the server's storage. PURE.
 
-Invariants: this is not a cordon, so it moves no job, does not count for the breaker, and ends with the first proof that passes; a proof
-without a result changes nothing.
+Invariants: this is not a cordon, so it moves no job, does not count for the breaker, and ends with
+the first proof that passes; a proof without a result changes nothing.
 """
 
 from __future__ import annotations
@@ -13,7 +13,13 @@ from orchestrator.core.nodes.records import NodeChange, NodeReason, NodeRecord, 
 from orchestrator.core.nodes.suspects import STORAGE_CAUSES
 from workers.contract.health import CheckStatus, HealthAction, HealthReport
 
-WORST_FIRST = (CheckStatus.FAILED, None, CheckStatus.UNKNOWN, CheckStatus.SKIPPED, CheckStatus.PASSED)
+WORST_FIRST = (
+    CheckStatus.FAILED,
+    None,
+    CheckStatus.UNKNOWN,
+    CheckStatus.SKIPPED,
+    CheckStatus.PASSED,
+)
 NOTICED_WITHIN_S = 120.0  # a mount that hangs takes longest
 
 
@@ -27,9 +33,15 @@ class StorageProof:
 
 
 def proof_trigger(record: NodeRecord | None, report: HealthReport | None) -> Hashable:
-    """Return a value that changes when the node needs a new proof: with its mount, a strike or a check."""
+    """Return a value that changes when the node needs a new proof: with its mount, a strike or a
+    check.
+    """
     last_check = record.last_check if record else None
-    return report.storage_mount if report else "", record.incidents_seen if record else 0, last_check.at if last_check else None
+    return (
+        report.storage_mount if report else "",
+        record.incidents_seen if record else 0,
+        last_check.at if last_check else None,
+    )
 
 
 def awaits_proof(record: NodeRecord, node_id: str, proofs: Mapping[str, StorageProof]) -> bool:
@@ -38,11 +50,20 @@ def awaits_proof(record: NodeRecord, node_id: str, proofs: Mapping[str, StorageP
 
 
 def apply_proofs(change: NodeChange, proofs: Mapping[str, StorageProof]) -> None:
-    """Begin or end the node's conditions about storage. Its worst worker decides. ``proofs``: by id, of the workers that need one."""
+    """Begin or end the node's conditions about storage.
+
+    Its worst worker decides. ``proofs``: by id, of the workers that need one.
+    """
     own = {worker.id: proofs[worker.id] for worker in change.record.workers if worker.id in proofs}
     if not (own or change.record.found):
         return
-    change.set(storage_tried=tuple(node_id for node_id, one in own.items() if one.status or node_id in change.record.storage_tried))
+    change.set(
+        storage_tried=tuple(
+            node_id
+            for node_id, one in own.items()
+            if one.status or node_id in change.record.storage_tried
+        )
+    )
     proof = min(own.values(), key=lambda one: WORST_FIRST.index(one.status), default=None)
     if not change.record.reachable or (proof is not None and proof.status is None):
         return
@@ -54,7 +75,12 @@ def apply_proofs(change: NodeChange, proofs: Mapping[str, StorageProof]) -> None
     elif proof.status is CheckStatus.SKIPPED or not change.record.lacks_storage:
         _end_lack(change)
         kind = ServerCondition.STORAGE_UNVERIFIED
-        change.set_condition(kind, kind.condition(HealthAction.RECORD, "NoResult", proof.message, proof.remedy, change.now))
+        change.set_condition(
+            kind,
+            kind.condition(
+                HealthAction.RECORD, "NoResult", proof.message, proof.remedy, change.now
+            ),
+        )
 
 
 def _begin_lack(change: NodeChange, proof: StorageProof) -> None:
@@ -62,9 +88,15 @@ def _begin_lack(change: NodeChange, proof: StorageProof) -> None:
     record = change.record
     if not record.lacks_storage:
         change.log(NodeReason.CONDITION_BEGAN, f"{kind}: {proof.message}")
-        kept = (strike for strike in record.strikes if strike.cause not in STORAGE_CAUSES or change.now - strike.at > NOTICED_WITHIN_S)
+        kept = (
+            strike
+            for strike in record.strikes
+            if strike.cause not in STORAGE_CAUSES or change.now - strike.at > NOTICED_WITHIN_S
+        )
         change.set(strikes=tuple(kept))
-    change.set_condition(kind, kind.condition(HealthAction.WARN, kind.value, proof.message, proof.remedy, change.now))
+    change.set_condition(
+        kind, kind.condition(HealthAction.WARN, kind.value, proof.message, proof.remedy, change.now)
+    )
     change.set_condition(ServerCondition.STORAGE_UNVERIFIED, None)
     # It says the same, and would outlast the repair.
     change.set_condition(ServerCondition.CHECK_FAILED, None, "storage")

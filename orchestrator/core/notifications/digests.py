@@ -1,6 +1,7 @@
-"""Turns the notices that wait for one target into messages, so that one outage sends one message. PURE.
+"""Turns the notices that wait for one target into messages, so that one outage sends one message.
 
-Invariant: a notice is left out only if the target has heard of its episode. All other notices are at most merged or delayed.
+PURE. Invariant: a notice is left out only if the target has heard of its episode. All other notices
+are at most merged or delayed.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ class NotificationDigest:
 def plan_digests(
     waiting: Sequence[Notification], heard: Mapping[str, float], now: float
 ) -> tuple[list[NotificationDigest], list[Notification]]:
-    """Return what to send now, and the repeats to delete. ``heard``: when the target last got each topic and episode."""
+    """Return what to send now, and the repeats to delete.
+
+    ``heard``: when the target last got each topic and episode.
+    """
     episodes = set(keep_recent_episodes(heard, now))
     batches: dict[str | int, list[Notification]] = {}
     repeats = []
@@ -53,7 +57,11 @@ def plan_digests(
         if notice.episode:
             episodes.add(notice.episode)
         batches.setdefault(TOPICS.get(notice.event, run), []).append(notice)
-    return [_merge(batch) for key, batch in batches.items() if isinstance(key, int) or _is_due(batch, heard.get(key), now)], repeats
+    return [
+        _merge(batch)
+        for key, batch in batches.items()
+        if isinstance(key, int) or _is_due(batch, heard.get(key), now)
+    ], repeats
 
 
 def keep_recent_episodes(heard: Mapping[str, float], now: float) -> dict[str, float]:
@@ -69,12 +77,19 @@ def _is_due(batch: Sequence[Notification], sent_at: float | None, now: float) ->
 def _merge(batch: Sequence[Notification]) -> NotificationDigest:
     """The message has the newest id. A retry that has grown must not look like a duplicate."""
     first = batch[0]
-    others = [*dict.fromkeys((notice.event, notice.node or notice.job_id or "") for notice in batch)][1:]
+    others = [
+        *dict.fromkeys((notice.event, notice.node or notice.job_id or "") for notice in batch)
+    ][1:]
     text = first.text
     for event in dict.fromkeys(event for event, _ in others):
         names = [name for each, name in others if each == event]
-        text += f"\n{event} also for {len(names)} more: {', '.join(names[:MAX_NAMED])}{', ...' * (len(names) > MAX_NAMED)}"
+        text += (
+            f"\n{event} also for {len(names)} more: "
+            f"{', '.join(names[:MAX_NAMED])}{', ...' * (len(names) > MAX_NAMED)}"
+        )
     keys = filter(None, (TOPICS.get(first.event), *(notice.episode for notice in batch)))
     return NotificationDigest(
-        replace(first, id=batch[-1].id, text=text, others=tuple(name for _, name in others)), tuple(batch), tuple(keys)
+        replace(first, id=batch[-1].id, text=text, others=tuple(name for _, name in others)),
+        tuple(batch),
+        tuple(keys),
     )

@@ -1,4 +1,8 @@
-"""Targets of notices: which URLs are allowed, who gets which notice, and when a failed one is sent again. PURE."""
+"""Targets of notices: which URLs are allowed, who gets which notice, and when a failed one is sent
+again.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -98,16 +102,24 @@ class DeliveryHealth:
     def retry_at(self) -> float | None:
         if not self.failures or self.failed_at is None:
             return None
-        return self.failed_at + min(LONGEST_RETRY_S, FIRST_RETRY_S * 2.0 ** min(self.failures - 1, 20))
+        return self.failed_at + min(
+            LONGEST_RETRY_S, FIRST_RETRY_S * 2.0 ** min(self.failures - 1, 20)
+        )
 
     def is_due(self, now: float) -> bool:
-        """Return whether to send now. A failure in the future means that the last leader had another clock."""
+        """Return whether to send now.
+
+        A failure in the future means that the last leader had another clock.
+        """
         return self.retry_at is None or not (self.failed_at or 0.0) <= now < self.retry_at
 
 
 @dataclass(frozen=True)
 class DeliveryResult:
-    """One try to send. ``error``: empty if it worked. ``is_final``: the notice is dropped instead of sent again."""
+    """One try to send.
+
+    ``error``: empty if it worked. ``is_final``: the notice is dropped instead of sent again.
+    """
 
     at: float
     error: str = ""
@@ -116,15 +128,28 @@ class DeliveryResult:
     def added_to(self, health: DeliveryHealth, keys: tuple[str, ...] = ()) -> DeliveryHealth:
         if not self.error:
             return replace(
-                health, sent_at=self.at, failures=0, heard=keep_recent_episodes(health.heard, self.at) | dict.fromkeys(keys, self.at)
+                health,
+                sent_at=self.at,
+                failures=0,
+                heard=keep_recent_episodes(health.heard, self.at) | dict.fromkeys(keys, self.at),
             )
         failures = 0 if self.is_final else health.failures + 1
-        return replace(health, failed_at=self.at, error=self.error, failures=failures, dropped=health.dropped + self.is_final)
+        return replace(
+            health,
+            failed_at=self.at,
+            error=self.error,
+            failures=failures,
+            dropped=health.dropped + self.is_final,
+        )
 
 
 @dataclass(frozen=True)
 class NotificationReceiver:
-    """``events``: empty for all. ``service``: the scheme of its URL. ``sealed``: its URL and signing secret; None for the setting."""
+    """``events``: empty for all.
+
+    ``service``: the scheme of its URL. ``sealed``: its URL and signing secret; None for the
+    setting.
+    """
 
     name: str
     project: str
@@ -150,10 +175,16 @@ def url_problem(url: str) -> str | None:
     if len(url) > MAX_URL or not re.fullmatch(r"[!-~]+", url):
         return f"must have 1 to {MAX_URL} ASCII characters and no spaces; write a space as %20"
     if "://" not in url or url_scheme(url) not in (*WEBHOOKS, *MAIL, *CHATS):
-        return f"must start with one of {', '.join(f'{name}://' for name in (*WEBHOOKS, *MAIL, *CHATS))}"
+        return (
+            "must start with one of "
+            f"{', '.join(f'{name}://' for name in (*WEBHOOKS, *MAIL, *CHATS))}"
+        )
     if url_scheme(url) in WEBHOOKS:
         return None
     for number, option in enumerate(re.split("[?&;]", url)[1:], 1):
         if option and unquote(option.partition("=")[0]).lower() not in OPTIONS:
-            return f"option {number} is not allowed; remove it, or write ? & ; in a password as %3F %26 %3B. Allowed: {', '.join(OPTIONS)}"
+            return (
+                f"option {number} is not allowed; remove it, or write ? & ; "
+                f"in a password as %3F %26 %3B. Allowed: {', '.join(OPTIONS)}"
+            )
     return None

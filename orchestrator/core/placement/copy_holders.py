@@ -1,10 +1,15 @@
-"""Chooses the copy holder of each job that trains on one node: another machine that keeps its newest snapshot in spare memory. PURE.
+"""Chooses the copy holder of each job that trains on one node: another machine that keeps its
+newest snapshot in spare memory.
+
+PURE.
 
 Invariants
-- Copies get what the scheduler has left over. It never sees them, and neither do quotas, the ledger and the autoscaler.
+- Copies get what the scheduler has left over. It never sees them, and neither do quotas, the ledger
+  and the autoscaler.
 - A copy stays where it is until its node fails, closes, or needs the memory.
 - A holder is saved with the job before its coordinator hears of it.
-- Withdrawing a copy never discards the last good state: the coordinator restores or saves that first.
+- Withdrawing a copy never discards the last good state: the coordinator restores or saves that
+  first.
 """
 
 from __future__ import annotations
@@ -20,7 +25,15 @@ from keepstep.reasons import EventReason
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.insights.work_at_risk import explain_missing_copy
 from orchestrator.core.model.claims import CopyObstacle, CopySite
-from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent, Node, NodeState, Wish
+from orchestrator.core.model.entities import (
+    Attempt,
+    ClusterView,
+    Job,
+    JobEvent,
+    Node,
+    NodeState,
+    Wish,
+)
 from orchestrator.core.model.node_labels import NodeSelector
 from orchestrator.core.model.resources import ROUNDING, NodeRequirements, node_requirements
 from orchestrator.core.model.states import AttemptState, JobState
@@ -45,7 +58,10 @@ CANNOT_TAKE_OVER = 4
 
 @dataclass(slots=True)
 class _CopyAssignment:
-    """One job's copy during a pass. ``report``: None if its coordinator is silent or ending. ``why_left``: its holder, in this pass."""
+    """One job's copy during a pass.
+
+    ``report``: None if its coordinator is silent or ending. ``why_left``: its holder, in this pass.
+    """
 
     job: Job
     attempt: Attempt
@@ -59,11 +75,18 @@ class _CopyAssignment:
 
     @property
     def trains(self) -> bool:
-        return self.report is not None and self.job.state is JobState.RUNNING and not self.report.needs_copy
+        return (
+            self.report is not None
+            and self.job.state is JobState.RUNNING
+            and not self.report.needs_copy
+        )
 
     @property
     def is_too_large(self) -> bool:
-        return self.report is not None and self.report.copy_bytes > STEPS_HELD * self.attempt.memory_gb * 2**30
+        return (
+            self.report is not None
+            and self.report.copy_bytes > STEPS_HELD * self.attempt.memory_gb * 2**30
+        )
 
     @property
     def lineup(self) -> list[NodePlace]:
@@ -74,16 +97,28 @@ class _CopyAssignment:
         assert self.site.holder is not None
         self.why_left = f"node {self.site.holder.label} {why}"
         withdrawn = (*self.site.withdrawn, self.site.holder.node_id)[-MOST_WITHDRAWN:]
-        self.site = replace(self.site, holder=None, is_acknowledged=False, shares_machine=False, withdrawn=withdrawn)
+        self.site = replace(
+            self.site, holder=None, is_acknowledged=False, shares_machine=False, withdrawn=withdrawn
+        )
 
 
 def assign_holders(
-    steps: Mapping[str, JobUpdate], world: ClusterView, placed: Mapping[str, Sequence[str]], now: float
+    steps: Mapping[str, JobUpdate],
+    world: ClusterView,
+    placed: Mapping[str, Sequence[str]],
+    now: float,
 ) -> dict[str, JobUpdate]:
-    """Return the steps of the jobs whose copy changes. ``placed``: by job, the ids of the nodes that it gets in this pass."""
+    """Return the steps of the jobs whose copy changes.
+
+    ``placed``: by job, the ids of the nodes that it gets in this pass.
+    """
     if world.nodes is None:
         return {}
-    copies = [copy for step in steps.values() if step.attempt and (copy := _find_copy(step.job, step.attempt, world))]
+    copies = [
+        copy
+        for step in steps.values()
+        if step.attempt and (copy := _find_copy(step.job, step.attempt, world))
+    ]
     if not copies:
         return {}
     nodes = {node.id: node for node in world.nodes}
@@ -97,16 +132,25 @@ def assign_holders(
             held[copy.site.holder.node_id].append(copy)
     for node_id in held.keys() & nodes.keys():
         spare_gb[node_id] = _give_way(held[node_id], spare_gb[node_id], placed)
-    seeking = [copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.trains]
+    seeking = [
+        copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.trains
+    ]
     if seeking:
         candidates = _HolderCandidates(world, copies, spare_gb)
         for copy in _take_turns(seeking, now):
             candidates.appoint(copy)
-    return {copy.job.id: _record(steps[copy.job.id], copy, now) for copy in copies if copy.site != copy.job.turn.copy}
+    return {
+        copy.job.id: _record(steps[copy.job.id], copy, now)
+        for copy in copies
+        if copy.site != copy.job.turn.copy
+    }
 
 
 def _find_copy(job: Job, attempt: Attempt, world: ClusterView) -> _CopyAssignment | None:
-    """Return the copy that a job has or wants, with the news of its report. A size of 0 means that it no longer wants one."""
+    """Return the copy that a job has or wants, with the news of its report.
+
+    A size of 0 means that it no longer wants one.
+    """
     report = node_report(job, attempt, world)
     site = job.copy_site
     if attempt.state is AttemptState.ENDED or not (site or (report and report.copy_bytes)):
@@ -130,16 +174,26 @@ def _find_copy(job: Job, attempt: Attempt, world: ClusterView) -> _CopyAssignmen
 
 
 def _find_last_state(attempt: Attempt, site: CopySite, world: ClusterView) -> str | None:
-    """Return the id of the holder that has the last good state, also while the attempt ends. A job can only name its own holders."""
+    """Return the id of the holder that has the last good state, also while the attempt ends.
+
+    A job can only name its own holders.
+    """
     view = world.groups.get((attempt.job_id, attempt.number))
-    if view is None or view.report is None or view.report.nodes is None or view.report.version < attempt.report_version:
+    if (
+        view is None
+        or view.report is None
+        or view.report.nodes is None
+        or view.report.version < attempt.report_version
+    ):
         return site.last_state_on
     named = view.report.nodes.last_state_on
     holder = site.holder.node_id if site.holder else None
     return named if named in (holder, *site.withdrawn, site.last_state_on) else None
 
 
-def _count_unreserved(steps: Mapping[str, JobUpdate], world: ClusterView, placed: Mapping[str, Sequence[str]]) -> dict[str, float]:
+def _count_unreserved(
+    steps: Mapping[str, JobUpdate], world: ClusterView, placed: Mapping[str, Sequence[str]]
+) -> dict[str, float]:
     """Return the GiB of each node that neither our jobs nor other users of Ray have reserved."""
     reserved: dict[str, float] = defaultdict(float)
     for attempt in world.attempts.values():
@@ -148,7 +202,10 @@ def _count_unreserved(steps: Mapping[str, JobUpdate], world: ClusterView, placed
     for job_id in placed.keys() & steps.keys():
         for node_id in placed[job_id]:
             reserved[node_id] += steps[job_id].job.spec.resources.memory_gb
-    return {node.id: max(0.0, min(node.memory_gb - reserved[node.id], node.free_memory_gb)) for node in world.nodes or ()}
+    return {
+        node.id: max(0.0, min(node.memory_gb - reserved[node.id], node.free_memory_gb))
+        for node in world.nodes or ()
+    }
 
 
 def _find_fault(copy: _CopyAssignment, nodes: Mapping[str, Node], world: ClusterView) -> str | None:
@@ -161,7 +218,13 @@ def _find_fault(copy: _CopyAssignment, nodes: Mapping[str, Node], world: Cluster
     if node is None or node.state is not NodeState.READY:
         return "has left the cluster"
     if node.wish is not Wish.SCHEDULABLE:
-        return "has a fault" if node.id in world.sick else "is being drained" if node.wish is Wish.DRAINING else "is cordoned"
+        return (
+            "has a fault"
+            if node.id in world.sick
+            else "is being drained"
+            if node.wish is Wish.DRAINING
+            else "is cordoned"
+        )
     if node.id in report.failed_holders:
         return "was short of memory, or did not respond"
     if not copy.trains:
@@ -171,15 +234,31 @@ def _find_fault(copy: _CopyAssignment, nodes: Mapping[str, Node], world: Cluster
     return "may not keep a copy of this size" if copy.is_too_large else None
 
 
-def _give_way(copies: Sequence[_CopyAssignment], spare_gb: float, placed: Mapping[str, Sequence[str]]) -> float:
-    """Withdraw those of one node's copies that no longer fit, and return the GiB that are left. Large ones go first, last states last."""
+def _give_way(
+    copies: Sequence[_CopyAssignment], spare_gb: float, placed: Mapping[str, Sequence[str]]
+) -> float:
+    """Withdraw those of one node's copies that no longer fit, and return the GiB that are left.
+
+    Large ones go first, last states last.
+    """
     left_gb = spare_gb - sum(copy.site.memory_gb for copy in copies)
     if left_gb >= 0:
         return left_gb
-    for copy in sorted(copies, key=lambda one: (one.report is not None, not one.is_last_state, one.site.memory_gb, one.job.id)):
+    for copy in sorted(
+        copies,
+        key=lambda one: (
+            one.report is not None,
+            not one.is_last_state,
+            one.site.memory_gb,
+            one.job.id,
+        ),
+    ):
         assert copy.site.holder is not None
         needed_gb = copy.site.memory_gb
-        if copy.site.holder.node_id in (*(place.node_id for place in copy.attempt.nodes), *placed.get(copy.job.id, ())):
+        if copy.site.holder.node_id in (
+            *(place.node_id for place in copy.attempt.nodes),
+            *placed.get(copy.job.id, ()),
+        ):
             # The job's own spare or replacement.
             needed_gb = max(0.0, needed_gb - copy.attempt.memory_gb) if copy.trains else 0.0
         if needed_gb <= spare_gb + ROUNDING or copy.report is None:
@@ -190,7 +269,9 @@ def _give_way(copies: Sequence[_CopyAssignment], spare_gb: float, placed: Mappin
 
 
 def _take_turns(seeking: Sequence[_CopyAssignment], now: float) -> list[_CopyAssignment]:
-    """Return those that search in this pass: first the new ones, then each second others of those that have found nothing."""
+    """Return those that search in this pass: first the new ones, then each second others of those
+    that have found nothing.
+    """
     new = [copy for copy in seeking if copy.site.obstacle is None]
     refused = [copy for copy in seeking if copy.site.obstacle is not None]
     first = int(now * MOST_SEARCHES) % max(1, len(refused))
@@ -200,15 +281,26 @@ def _take_turns(seeking: Sequence[_CopyAssignment], now: float) -> list[_CopyAss
 class _HolderCandidates:
     """The nodes that take jobs, as arrays in the order of their pool."""
 
-    def __init__(self, world: ClusterView, copies: Sequence[_CopyAssignment], spare_gb: Mapping[str, float]) -> None:
-        usable = {node.id: node for node in world.nodes or () if not node.outdated and node.deadline is None}
+    def __init__(
+        self, world: ClusterView, copies: Sequence[_CopyAssignment], spare_gb: Mapping[str, float]
+    ) -> None:
+        usable = {
+            node.id: node
+            for node in world.nodes or ()
+            if not node.outdated and node.deadline is None
+        }
         self._world = world
         self._addresses = {node.id: node.address for node in world.nodes or ()}
         # Ray's view of the free room is enough for a preference.
         self._pool = NodePool(list_node_capacities(usable.values(), (), {}))
         nodes = [usable[room.id] for room in self._pool.nodes]
         counts = Counter(copy.site.holder.node_id for copy in copies if copy.site.holder)
-        unused_gb = {node.id: node.memory_gb * (FULL_PERCENT - world.memory_percent.get(node.name, 0.0)) / 100 for node in nodes}
+        unused_gb = {
+            node.id: node.memory_gb
+            * (FULL_PERCENT - world.memory_percent.get(node.name, 0.0))
+            / 100
+            for node in nodes
+        }
         for copy in copies:
             # The monitor cannot see it yet.
             if copy.site.holder and copy.site.holder.node_id in unused_gb and not copy.job.has_copy:
@@ -224,18 +316,27 @@ class _HolderCandidates:
         """Give the copy a holder, or the reason why it has none."""
         choice = CopyObstacle.TOO_LARGE if copy.is_too_large else self._choose(copy)
         if isinstance(choice, CopyObstacle):
-            copy.site = copy.site if choice is copy.site.obstacle else replace(copy.site, obstacle=choice)
+            copy.site = (
+                copy.site if choice is copy.site.obstacle else replace(copy.site, obstacle=choice)
+            )
             return
         self._counts[choice] += 1
         self._spare_gb[choice] -= copy.site.memory_gb
         self._unused_gb[choice] -= copy.site.memory_gb
-        (holder,) = self._pool.places([self._pool.nodes[choice].id], copy.job.spec.resources.nodes + copy.attempt.nodes_added)
-        shares_machine = self._addresses[holder.node_id] == self._addresses.get(copy.lineup[0].node_id)
+        (holder,) = self._pool.places(
+            [self._pool.nodes[choice].id], copy.job.spec.resources.nodes + copy.attempt.nodes_added
+        )
+        shares_machine = self._addresses[holder.node_id] == self._addresses.get(
+            copy.lineup[0].node_id
+        )
         copy.site = replace(copy.site, holder=holder, obstacle=None, shares_machine=shares_machine)
         copy.attempt = replace(copy.attempt, nodes_added=copy.attempt.nodes_added + 1)
 
     def _choose(self, copy: _CopyAssignment) -> int | CopyObstacle:
-        """Return the column of the best node. Labels may say where a job's data can go, but a copy needs no GPU of any type."""
+        """Return the column of the best node.
+
+        Labels may say where a job's data can go, but a copy needs no GPU of any type.
+        """
         if copy.report is None or len(copy.lineup) != 1 or not self._pool.nodes:
             return CopyObstacle.NO_NODE
         pool = self._pool
@@ -243,7 +344,9 @@ class _HolderCandidates:
         need = node_requirements(copy.job.spec.resources)
         barred = copy.report.shunned.union(self._world.barred.get(copy.job.project, ()))
         allowed = (
-            pool.nodes_with_capacity(NodeRequirements((), NodeSelector(labels=need.selector.labels)), barred)
+            pool.nodes_with_capacity(
+                NodeRequirements((), NodeSelector(labels=need.selector.labels)), barred
+            )
             & self._checked
             & (self._machines != own.name)
         )
@@ -251,22 +354,34 @@ class _HolderCandidates:
             return CopyObstacle.NO_NODE
         spares = pool.mask(place.node_id for place in copy.attempt.nodes)
         room_gb = np.minimum(self._spare_gb + spares * copy.attempt.memory_gb, self._unused_gb)
-        fitting = allowed & (room_gb + ROUNDING >= copy.site.memory_gb) & (self._counts < MOST_COPIES)
+        fitting = (
+            allowed & (room_gb + ROUNDING >= copy.site.memory_gb) & (self._counts < MOST_COPIES)
+        )
         if not fitting.any():
             return CopyObstacle.NO_MEMORY
         failed = fitting & pool.mask(copy.report.failed_holders)
         columns = np.flatnonzero(fitting & ~failed)
         if not len(columns) or failed.sum() >= MOST_FAILED:
             return CopyObstacle.FAILED
-        load = self._counts + SAME_RACK * (self._racks == own.rack) + CANNOT_TAKE_OVER * ~(spares | pool.nodes_with_capacity(need))
+        load = (
+            self._counts
+            + SAME_RACK * (self._racks == own.rack)
+            + CANNOT_TAKE_OVER * ~(spares | pool.nodes_with_capacity(need))
+        )
         best = columns[load[columns] == load[columns].min()]
         return int(best[room_gb[best].argmax()])
 
 
 def _record(step: JobUpdate, copy: _CopyAssignment, now: float) -> JobUpdate:
-    job = replace(copy.job, turn=replace(copy.job.turn, copy=copy.site if copy.site.memory_gb else None))
+    job = replace(
+        copy.job, turn=replace(copy.job.turn, copy=copy.site if copy.site.memory_gb else None)
+    )
     text = _describe_change(copy)
-    events = (JobEvent(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=copy.attempt.number),) if text else ()
+    events = (
+        (JobEvent(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=copy.attempt.number),)
+        if text
+        else ()
+    )
     return replace(step, job=job, attempt=copy.attempt, events=step.events + events, changed=True)
 
 
@@ -275,10 +390,23 @@ def _describe_change(copy: _CopyAssignment) -> str | None:
     holder = copy.site.holder
     before = copy.job.copy_site
     if not copy.why_left:
-        return f"node {holder.label} gets a copy of the job's newest snapshot" if holder and before and not before.holder else None
+        return (
+            f"node {holder.label} gets a copy of the job's newest snapshot"
+            if holder and before and not before.holder
+            else None
+        )
     if holder:
-        return f"{copy.why_left}, so the copy of the job's newest snapshot moves to node {holder.label}"
+        return (
+            f"{copy.why_left}, so the copy of the job's newest snapshot moves to node "
+            f"{holder.label}"
+        )
     if not copy.trains:
-        return f"{copy.why_left}, so the job will need another node for the copy of its newest snapshot"
+        return (
+            f"{copy.why_left}, so the job will need another node for the copy of its newest "
+            "snapshot"
+        )
     risk = "If the job's node fails now, it repeats all steps since its newest checkpoint"
-    return f"{copy.why_left}, so the copy of the job's newest snapshot has ended. {risk}. {explain_missing_copy(copy.job, copy.site)}"
+    return (
+        f"{copy.why_left}, so the copy of the job's newest snapshot has ended. {risk}. "
+        f"{explain_missing_copy(copy.job, copy.site)}"
+    )

@@ -1,4 +1,7 @@
-"""Estimates when a job will be done, and when a waiting job will start. PURE. Without a basis, there is no estimate."""
+"""Estimates when a job will be done, and when a waiting job will start.
+
+PURE. Without a basis, there is no estimate.
+"""
 
 from __future__ import annotations
 
@@ -43,43 +46,73 @@ def steps_per_second(job: Job) -> float | None:
 
 
 def estimated_end(job: Job, now: float) -> float | None:
-    """Return when a running job will reach ``success.steps``, or its time limit if that comes first. Unix seconds."""
+    """Return when a running job will reach ``success.steps``, or its time limit if that comes
+    first.
+
+    Unix seconds.
+    """
     if not is_training(job) or (seconds := remaining_s(job)) is None:
         return None
     return min(now + seconds, run_deadline(job) or now + seconds)
 
 
 def estimated_start(job: Job, now: float) -> float | None:
-    """Return the saved estimate of a job that still waits for room, unless it is overdue. Unix seconds."""
+    """Return the saved estimate of a job that still waits for room, unless it is overdue.
+
+    Unix seconds.
+    """
     at = job.estimated_start_at
-    return max(at, now) if at is not None and at > now - DRIFT_S and job.reason == Reason.WAITING_FOR_ROOM else None
+    return (
+        max(at, now)
+        if at is not None and at > now - DRIFT_S and job.reason == Reason.WAITING_FOR_ROOM
+        else None
+    )
 
 
-def estimate_starts(queue: Iterable[Job], running: Iterable[tuple[Job, Attempt]], pool: NodePool, now: float) -> dict[str, float]:
-    """Return by id when the jobs of ``queue`` will start. ``running``: the jobs that will keep their nodes. ``pool``: an outlook."""
+def estimate_starts(
+    queue: Iterable[Job], running: Iterable[tuple[Job, Attempt]], pool: NodePool, now: float
+) -> dict[str, float]:
+    """Return by id when the jobs of ``queue`` will start.
+
+    ``running``: the jobs that will keep their nodes. ``pool``: an outlook.
+    """
     vacancies = _vacancies(running, now)
     starts = dict[str, float]()
     queue = list(queue) if vacancies else []
     for on_gpus in (True, False) if queue else ():  # the two kinds rarely wait for each other
-        first = list(islice((job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus), QUEUE_DEPTH))
+        first = list(
+            islice(
+                (job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus),
+                QUEUE_DEPTH,
+            )
+        )
         for nodes, rivals in _group_competing_jobs(first, pool):
             ids = {job.id for job in rivals}
             own = [vacancy for vacancy in vacancies if not nodes.isdisjoint(vacancy.nodes)]
-            starts |= _simulate_queue([job for job in first if job.id in ids], pool.snapshot(), own, now)
+            starts |= _simulate_queue(
+                [job for job in first if job.id in ids], pool.snapshot(), own, now
+            )
     return starts
 
 
 def stabilize_estimate(job: Job, at: float, now: float) -> float:
-    """Return the job's saved estimate if ``at`` is close to it, so that it is not saved again in each pass."""
+    """Return the job's saved estimate if ``at`` is close to it, so that it is not saved again in
+    each pass.
+    """
     saved = job.estimated_start_at
     return saved if saved is not None and abs(saved - at) < max(DRIFT_S, DRIFT * (at - now)) else at
 
 
 def _group_competing_jobs(queue: list[Job], pool: NodePool) -> list[tuple[set[str], list[Job]]]:
-    """Split the queue into sets of jobs that compete for nodes, each with these nodes. A job for A100s never waits for one for H100s."""
+    """Split the queue into sets of jobs that compete for nodes, each with these nodes.
+
+    A job for A100s never waits for one for H100s.
+    """
     alike: dict[tuple[NodeRequirements, int], list[Job]] = {}
     for job in queue:
-        alike.setdefault((node_requirements(job.spec.resources), job.spec.resources.nodes), []).append(job)
+        alike.setdefault(
+            (node_requirements(job.spec.resources), job.spec.resources.nodes), []
+        ).append(job)
     found: list[tuple[set[str], list[Job]]] = []
     for (need, count), jobs in alike.items():
         nodes = pool.usable(need, count)
@@ -94,13 +127,20 @@ def _group_competing_jobs(queue: list[Job], pool: NodePool) -> list[tuple[set[st
     return found
 
 
-def _simulate_queue(queue: list[Job], pool: NodePool, vacancies: list[_ExpectedVacancy], now: float) -> dict[str, float]:
-    """Play the queue forward. A job whose end is unknown keeps its nodes, so the first job that needs them ends the estimates."""
+def _simulate_queue(
+    queue: list[Job], pool: NodePool, vacancies: list[_ExpectedVacancy], now: float
+) -> dict[str, float]:
+    """Play the queue forward.
+
+    A job whose end is unknown keeps its nodes, so the first job that needs them ends the estimates.
+    """
     at = now
     starts = dict[str, float]()
     for job in queue:
         need = node_requirements(job.spec.resources)
-        while (nodes := pool.take(need, job.spec.resources.nodes, (), job.spec.resources.spare_nodes)) is None:
+        while (
+            nodes := pool.take(need, job.spec.resources.nodes, (), job.spec.resources.spare_nodes)
+        ) is None:
             if not vacancies:
                 return starts
             vacancy = heapq.heappop(vacancies)
@@ -115,7 +155,11 @@ def _simulate_queue(queue: list[Job], pool: NodePool, vacancies: list[_ExpectedV
 
 def _end_if_started(job: Job, at: float) -> float | None:
     """Return when a waiting job reaches its steps or its time limit, if it starts at ``at``."""
-    ends = [at + seconds for seconds in (remaining_s(job), job.spec.timeouts.run_s) if seconds is not None]
+    ends = [
+        at + seconds
+        for seconds in (remaining_s(job), job.spec.timeouts.run_s)
+        if seconds is not None
+    ]
     return min(filter(None, (*ends, run_deadline(job))), default=None)
 
 
@@ -126,7 +170,9 @@ def expected_end(job: Job, now: float) -> float | None:
 
 def _vacancies(running: Iterable[tuple[Job, Attempt]], now: float) -> list[_ExpectedVacancy]:
     return sorted(
-        _ExpectedVacancy(at, node_requirements(job.spec.resources), [place.node_id for place in attempt.nodes])
+        _ExpectedVacancy(
+            at, node_requirements(job.spec.resources), [place.node_id for place in attempt.nodes]
+        )
         for job, attempt in running
         if (at := expected_end(job, now)) is not None
     )

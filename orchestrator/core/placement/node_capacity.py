@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Node, NodeState, Wish
+from orchestrator.core.model.entities import (
+    Attempt,
+    GroupPresence,
+    GroupView,
+    Node,
+    NodeState,
+    Wish,
+)
 from orchestrator.core.model.resources import Capacity, make_capacity
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.scheduling.pool import NodeCapacity, NodePool
@@ -18,7 +25,8 @@ def list_node_capacities(
 ) -> list[NodeCapacity]:
     """Return the free room of each ready node: neither reserved by an attempt nor used in Ray.
 
-    Ray does not know groups that are still being created, so their share is subtracted from Ray's free resources too.
+    Ray does not know groups that are still being created, so their share is subtracted from Ray's
+    free resources too.
     """
     reserved: dict[str, list[tuple[Attempt, bool]]] = {}
     for attempt in attempts:
@@ -34,7 +42,15 @@ def list_node_capacities(
         if node.state is not NodeState.READY or node.wish is not Wish.SCHEDULABLE or node.cpus <= 0:
             continue
         free = _free_capacity(node, reserved.get(node.id, ()))
-        found.append(NodeCapacity(node.id, make_capacity(node.cpus, node.gpus, node.memory_gb), free, node.name, node.labels))
+        found.append(
+            NodeCapacity(
+                node.id,
+                make_capacity(node.cpus, node.gpus, node.memory_gb),
+                free,
+                node.name,
+                node.labels,
+            )
+        )
     return found
 
 
@@ -44,7 +60,11 @@ def _free_capacity(node: Node, reserved: Iterable[tuple[Attempt, bool]]) -> Capa
     for attempt, in_ray in reserved:
         ours = _subtract(ours, attempt)
         rays = rays if in_ray else _subtract(rays, attempt)
-    return make_capacity(max(0.0, min(ours[0], rays[0])), max(0.0, min(ours[1], rays[1])), max(0.0, min(ours[2], rays[2])))
+    return make_capacity(
+        max(0.0, min(ours[0], rays[0])),
+        max(0.0, min(ours[1], rays[1])),
+        max(0.0, min(ours[2], rays[2])),
+    )
 
 
 def _subtract(amounts: ResourceAmounts, attempt: Attempt) -> ResourceAmounts:
@@ -54,4 +74,6 @@ def _subtract(amounts: ResourceAmounts, attempt: Attempt) -> ResourceAmounts:
 
 def idle_pool(nodes: Iterable[Node]) -> NodePool:
     """Return the ready nodes as if they had no jobs and no cordons."""
-    return NodePool(list_node_capacities((replace(node, wish=Wish.SCHEDULABLE) for node in nodes), (), {}))
+    return NodePool(
+        list_node_capacities((replace(node, wish=Wish.SCHEDULABLE) for node in nodes), (), {})
+    )

@@ -14,7 +14,11 @@ from orchestrator.core.model.workloads import PlacementRequest
 from orchestrator.core.nodes.availability import name_closed_nodes
 from orchestrator.core.placement.estimates import estimate_starts, stabilize_estimate
 from orchestrator.core.placement.node_capacity import list_node_capacities
-from orchestrator.core.placement.requests import build_running_job, build_running_request, build_waiting_request
+from orchestrator.core.placement.requests import (
+    build_running_job,
+    build_running_request,
+    build_waiting_request,
+)
 from orchestrator.core.placement.snapshot_affinity import SnapshotAffinity
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.scheduling.demand import ClusterDemand, compute_demand
@@ -23,14 +27,20 @@ from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.scheduling.pool import NodePool
 from orchestrator.core.scheduling.scheduler import SchedulingResult, schedule_jobs
 
-OUTDATED = "the cluster runs an older KeepStep than the server; an operator must run `keepstep down --save-jobs`, and upgrade its nodes"
+OUTDATED = (
+    "the cluster runs an older KeepStep than the server; "
+    "an operator must run `keepstep down --save-jobs`, and upgrade its nodes"
+)
 KNOWN = (Reason.WAITING_FOR_ROOM, Reason.WAITING_FOR_NODES, Reason.WAITING_FOR_QUOTA)
 QueueResponses = dict[str, JobPlacement | WaitExplanation]  # by job id
 
 
 @dataclass(frozen=True)
 class QueueDecision:
-    """``answers``: for waiting jobs by id, except those without news. ``schedule``: None if the scheduler did not run."""
+    """``answers``: for waiting jobs by id, except those without news.
+
+    ``schedule``: None if the scheduler did not run.
+    """
 
     answers: dict[str, JobPlacement | WaitExplanation]
     schedule: SchedulingResult | None = None
@@ -42,33 +52,56 @@ class QueueDecision:
         return self.schedule.claims if self.schedule else {}
 
 
-def decide_queue(world: ClusterView, waiting: Iterable[Job], now: float, resting: RestingJobs | None = None) -> QueueDecision:
-    """Decide about the ``waiting`` jobs, the ``resting`` ones in the queue, and the running jobs of ``world`` that want more nodes."""
+def decide_queue(
+    world: ClusterView, waiting: Iterable[Job], now: float, resting: RestingJobs | None = None
+) -> QueueDecision:
+    """Decide about the ``waiting`` jobs, the ``resting`` ones in the queue, and the running jobs of
+    ``world`` that want more nodes.
+    """
     resting = resting or RestingJobs()
     # A job must not get a second group while a stray one exists.
     orphaned = {job_id for job_id, _ in world.orphaned_groups}
     queue = [job for job in waiting if job.id not in orphaned]
     jobs = resting.jobs | {job.id: job for job in (*world.jobs, *queue)}
     answers: QueueResponses = {
-        job.id: WaitExplanation(Reason.SECRETS_LOCKED, world.locked[job.id]) for job in queue if job.id in world.locked
+        job.id: WaitExplanation(Reason.SECRETS_LOCKED, world.locked[job.id])
+        for job in queue
+        if job.id in world.locked
     }
     pending = dict(resting.requests)
     # Running jobs still get nodes, because these have their version.
     if any(node.outdated for node in world.nodes or ()):
-        answers |= dict.fromkeys((*pending, *(job.id for job in queue)), WaitExplanation(Reason.WAITING_FOR_NODES, OUTDATED))
+        answers |= dict.fromkeys(
+            (*pending, *(job.id for job in queue)),
+            WaitExplanation(Reason.WAITING_FOR_NODES, OUTDATED),
+        )
         pending = {}
     queue = [job for job in queue if job.id not in answers]
     if world.nodes is None:  # keep a known reason, which says more than that Ray does not answer
-        silent = WaitExplanation(Reason.UNREACHABLE, "the cluster does not answer, so no job can start")
+        silent = WaitExplanation(
+            Reason.UNREACHABLE, "the cluster does not answer, so no job can start"
+        )
         queue += (jobs[job_id] for job_id in pending)
-        answers |= {job.id: silent._replace(claim=job.turn.claim) for job in queue if job.reason not in KNOWN}
+        answers |= {
+            job.id: silent._replace(claim=job.turn.claim)
+            for job in queue
+            if job.reason not in KNOWN
+        }
         return QueueDecision(_only_news(answers, resting), jobs=jobs)
     returning = SnapshotAffinity(world, now)
     answers |= returning.await_nodes(queue)
-    pending |= {job.id: build_waiting_request(job, world.attempts.get(job.id), world.rules, now) for job in queue if job.id not in answers}
+    pending |= {
+        job.id: build_waiting_request(job, world.attempts.get(job.id), world.rules, now)
+        for job in queue
+        if job.id not in answers
+    }
     decided = _run_scheduler(world, jobs, pending, returning, resting, now)
     news = _only_news(answers, resting) | _only_news(decided.answers, resting)
-    news |= {job_id: returning.arrange_nodes(job_id, answer) for job_id, answer in news.items() if isinstance(answer, JobPlacement)}
+    news |= {
+        job_id: returning.arrange_nodes(job_id, answer)
+        for job_id, answer in news.items()
+        if isinstance(answer, JobPlacement)
+    }
     return replace(decided, answers=news)
 
 
@@ -81,25 +114,42 @@ def _run_scheduler(
     now: float,
 ) -> QueueDecision:
     nodes = {node.id: node for node in world.nodes or ()}
-    running = [(job, a) for job in world.jobs if (a := world.attempts.get(job.id)) is not None and a.state is not AttemptState.ENDED]
-    growing = [request for job, attempt in running if (request := build_running_request(job, attempt, world, nodes, now))]
+    running = [
+        (job, a)
+        for job in world.jobs
+        if (a := world.attempts.get(job.id)) is not None and a.state is not AttemptState.ENDED
+    ]
+    growing = [
+        request
+        for job, attempt in running
+        if (request := build_running_request(job, attempt, world, nodes, now))
+    ]
     if not pending and not growing:
         return QueueDecision({}, jobs=jobs)
     # A node in a check counts as full, not as missing, so that a large job keeps its reservation.
-    usable = (replace(node, free_cpus=0) if node.id in world.in_check else node for node in nodes.values())
+    usable = (
+        replace(node, free_cpus=0) if node.id in world.in_check else node for node in nodes.values()
+    )
     pool = NodePool(list_node_capacities(usable, world.attempts.values(), world.groups))
     returning.hold_capacity(pool, asking=pending)
     requests = returning.prefer_snapshot_nodes(pending.values())
     if world.barred:
         requests = [_bar_suspect_nodes(request, world, pool) for request in requests]
     known = {job_id: one.holder for job_id, one in resting.steady.items()}
-    holders = [known.get(job.id) or build_running_job(job, attempt, world, nodes, now) for job, attempt in running]
+    holders = [
+        known.get(job.id) or build_running_job(job, attempt, world, nodes, now)
+        for job, attempt in running
+    ]
     types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
-    decided = schedule_jobs(requests + growing, holders, pool, types, world.rules, now, world.warm_nodes)
+    decided = schedule_jobs(
+        requests + growing, holders, pool, types, world.rules, now, world.warm_nodes
+    )
     answers = explain_schedule(decided, jobs, pending, any_grows=bool(growing))
     ending = [pair for pair, one in zip(running, holders, strict=True) if one.ends_at < math.inf]
     answers |= _estimate(answers, decided, jobs, ending, now)
-    return QueueDecision(name_closed_nodes(answers, requests, world), decided, jobs, compute_demand(decided, holders))
+    return QueueDecision(
+        name_closed_nodes(answers, requests, world), decided, jobs, compute_demand(decided, holders)
+    )
 
 
 def _only_news(answers: QueueResponses, resting: RestingJobs) -> QueueResponses:
@@ -107,8 +157,12 @@ def _only_news(answers: QueueResponses, resting: RestingJobs) -> QueueResponses:
     return {job_id: answer for job_id, answer in answers.items() if answer != saved(job_id)}
 
 
-def _bar_suspect_nodes(request: PlacementRequest, world: ClusterView, pool: NodePool) -> PlacementRequest:
-    """Keep a new attempt off the nodes on which its project could not start jobs, unless it can run nowhere else."""
+def _bar_suspect_nodes(
+    request: PlacementRequest, world: ClusterView, pool: NodePool
+) -> PlacementRequest:
+    """Keep a new attempt off the nodes on which its project could not start jobs, unless it can run
+    nowhere else.
+    """
     barred = world.barred.get(request.project)
     if barred and pool.nearest(request.need, request.fewest, barred):
         return replace(request, barred=frozenset(barred))
@@ -116,26 +170,61 @@ def _bar_suspect_nodes(request: PlacementRequest, world: ClusterView, pool: Node
 
 
 def with_newest_reports(world: ClusterView) -> ClusterView:
-    """Return the world as if the groups' newest reports were saved. The scheduler asks no job to make room whose report is not."""
-    views = ((attempt, world.groups.get((attempt.job_id, attempt.number))) for attempt in world.attempts.values())
-    newer = {one.job_id: replace(one, report_version=view.report.version) for one, view in views if view and view.report}
+    """Return the world as if the groups' newest reports were saved.
+
+    The scheduler asks no job to make room whose report is not.
+    """
+    views = (
+        (attempt, world.groups.get((attempt.job_id, attempt.number)))
+        for attempt in world.attempts.values()
+    )
+    newer = {
+        one.job_id: replace(one, report_version=view.report.version)
+        for one, view in views
+        if view and view.report
+    }
     return replace(world, attempts=world.attempts | newer)
 
 
 def _estimate(
-    answers: QueueResponses, decided: SchedulingResult, jobs: dict[str, Job], running: Sequence[tuple[Job, Attempt]], now: float
+    answers: QueueResponses,
+    decided: SchedulingResult,
+    jobs: dict[str, Job],
+    running: Sequence[tuple[Job, Attempt]],
+    now: float,
 ) -> QueueResponses:
     """Return the answers that get an estimated start."""
-    waiting = ((job_id, answer) for job_id, answer in answers.items() if isinstance(answer, WaitExplanation))
-    queue = (jobs[job_id] for job_id, answer in waiting if answer.reason is Reason.WAITING_FOR_ROOM and answer.claim is None)
+    waiting = (
+        (job_id, answer)
+        for job_id, answer in answers.items()
+        if isinstance(answer, WaitExplanation)
+    )
+    queue = (
+        jobs[job_id]
+        for job_id, answer in waiting
+        if answer.reason is Reason.WAITING_FOR_ROOM and answer.claim is None
+    )
     victims = {eviction.job_id for claim in decided.claims.values() for eviction in claim.evictions}
-    staying = ((job, attempt) for job, attempt in running if job.id not in victims and attempt.state is AttemptState.ACTIVE)
+    staying = (
+        (job, attempt)
+        for job, attempt in running
+        if job.id not in victims and attempt.state is AttemptState.ACTIVE
+    )
     # After a placement, the next pass follows at once.
-    starts = {} if any(job_id in answers for job_id in decided.placed) else estimate_starts(queue, staying, decided.pool.outlook(), now)
+    starts = (
+        {}
+        if any(job_id in answers for job_id in decided.placed)
+        else estimate_starts(queue, staying, decided.pool.outlook(), now)
+    )
     for job_id, claim in decided.claims.items():
         if job_id in answers and claim.evictions:
-            save_s = max(jobs[each.job_id].turn.save_s if each.job_id in jobs else 0.0 for each in claim.evictions)
+            save_s = max(
+                jobs[each.job_id].turn.save_s if each.job_id in jobs else 0.0
+                for each in claim.evictions
+            )
             starts[job_id] = stabilize_estimate(jobs[job_id], max(now, claim.due_at + save_s), now)
     return {
-        job_id: one._replace(estimated_start_at=at) for job_id, at in starts.items() if isinstance(one := answers[job_id], WaitExplanation)
+        job_id: one._replace(estimated_start_at=at)
+        for job_id, at in starts.items()
+        if isinstance(one := answers[job_id], WaitExplanation)
     }

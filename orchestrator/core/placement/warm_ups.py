@@ -1,6 +1,7 @@
 """Chooses the free nodes that get ready to take over running jobs. PURE.
 
-A node keeps its workloads until their jobs end or the node is taken. So jobs that compete for a node never evict each other.
+A node keeps its workloads until their jobs end or the node is taken. So jobs that compete for a
+node never evict each other.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ class WarmUpSite(NamedTuple):
 
 @dataclass(frozen=True)
 class WarmUpState:
-    """``due_at``: when to repeat it, in Unix seconds. ``setbacks``: failures and lost launchers in a row."""
+    """``due_at``: when to repeat it, in Unix seconds.
+
+    ``setbacks``: failures and lost launchers in a row.
+    """
 
     due_at: float = math.inf
     is_warm: bool = False
@@ -57,7 +61,9 @@ class WarmUpState:
         return self.due_at == math.inf
 
     def start(self, now: float) -> WarmUpState:
-        return replace(self, due_at=math.inf, setbacks=0 if self.is_warm else self.setbacks, started_at=now)
+        return replace(
+            self, due_at=math.inf, setbacks=0 if self.is_warm else self.setbacks, started_at=now
+        )
 
     def succeed(self, now: float) -> WarmUpState:
         return replace(self, due_at=now + REFRESH_S, is_warm=True)
@@ -89,27 +95,62 @@ def warm_up_key(job: Job) -> WarmUpKey:
     """The members of a sweep count as one workload, because parameters rarely change imports."""
     spec = job.spec
     program = job.member_of or (spec.command, tuple(spec.env.items()), tuple(spec.secrets))
-    return WarmUpKey(job.project, (spec.framework, repr(spec.runtime), spec.bundle, program, node_requirements(spec.resources).amounts))
+    return WarmUpKey(
+        job.project,
+        (
+            spec.framework,
+            repr(spec.runtime),
+            spec.bundle,
+            program,
+            node_requirements(spec.resources).amounts,
+        ),
+    )
 
 
 def find_jobs(world: ClusterView, frameworks: Collection[str], now: float) -> list[Job]:
-    """Return the jobs that gain from warm nodes, the most important first. That includes those that wait for a relaunch."""
-    started = (job for job in world.jobs if job.started_at is not None and now - job.started_at >= AFTER_S)
-    active = (job for job in started if job.desired is DesiredJobState.RUN and not job.state.final and _needs_nodes(job, world))
-    gaining = (job for job in active if base_framework(job.spec.framework) in frameworks or job.spec.runtime is not None)
+    """Return the jobs that gain from warm nodes, the most important first.
+
+    That includes those that wait for a relaunch.
+    """
+    started = (
+        job for job in world.jobs if job.started_at is not None and now - job.started_at >= AFTER_S
+    )
+    active = (
+        job
+        for job in started
+        if job.desired is DesiredJobState.RUN and not job.state.final and _needs_nodes(job, world)
+    )
+    gaining = (
+        job
+        for job in active
+        if base_framework(job.spec.framework) in frameworks or job.spec.runtime is not None
+    )
     return sorted(gaining, key=lambda job: (-job.spec.priority, job.created_at))
 
 
 def _needs_nodes(job: Job, world: ClusterView) -> bool:
     attempt = world.attempts.get(job.id)
-    return attempt is not None and (attempt.state is not AttemptState.ENDED or bool(job.open_incidents))
+    return attempt is not None and (
+        attempt.state is not AttemptState.ENDED or bool(job.open_incidents)
+    )
 
 
 def find_free_nodes(world: ClusterView) -> dict[str, Node]:
     """Return by id the healthy nodes on which nothing trains, so that an import disturbs no job."""
-    held = {place.node_id for attempt in world.attempts.values() if attempt.state is not AttemptState.ENDED for place in attempt.nodes}
-    healthy = (node for node in world.nodes or () if node.state is NodeState.READY and node.wish is Wish.SCHEDULABLE)
-    return {node.id: node for node in healthy if node.id not in held and 0 < node.cpus <= node.free_cpus}
+    held = {
+        place.node_id
+        for attempt in world.attempts.values()
+        if attempt.state is not AttemptState.ENDED
+        for place in attempt.nodes
+    }
+    healthy = (
+        node
+        for node in world.nodes or ()
+        if node.state is NodeState.READY and node.wish is Wish.SCHEDULABLE
+    )
+    return {
+        node.id: node for node in healthy if node.id not in held and 0 < node.cpus <= node.free_cpus
+    }
 
 
 def list_requests(jobs: Sequence[Job], world: ClusterView) -> list[WarmRequest]:
@@ -120,30 +161,54 @@ def list_requests(jobs: Sequence[Job], world: ClusterView) -> list[WarmRequest]:
         attempt = world.attempts[job.id]
         need = node_requirements(job.spec.resources)
         if need.selector.same:
-            need = need.on(need.selector.beside([labels[place.node_id] for place in attempt.nodes if place.node_id in labels]))
+            need = need.on(
+                need.selector.beside(
+                    [labels[place.node_id] for place in attempt.nodes if place.node_id in labels]
+                )
+            )
         report = node_report(job, attempt, world)
-        barred = frozenset(job.turn.node_history.avoided).union(world.barred.get(job.project, ()), report.shunned if report else ())
+        barred = frozenset(job.turn.node_history.avoided).union(
+            world.barred.get(job.project, ()), report.shunned if report else ()
+        )
         requests.append(WarmRequest(warm_up_key(job), need, barred, job.id))
     return list(dict.fromkeys(requests))
 
 
 def choose_warm_ups(
-    requests: Sequence[WarmRequest], nodes: Collection[Node], known: Mapping[WarmUpSite, WarmUpState], now: float
+    requests: Sequence[WarmRequest],
+    nodes: Collection[Node],
+    known: Mapping[WarmUpSite, WarmUpState],
+    now: float,
 ) -> dict[WarmUpSite, str]:
     """Return the warm-ups to start on these free nodes, each with the id of its job."""
     running = sum(warm_up.is_running for warm_up in known.values())
-    return dict(islice(_propose(requests, NodePool(list_node_capacities(nodes, (), {})), known, now), max(0, MOST_RUNNING - running)))
+    return dict(
+        islice(
+            _propose(requests, NodePool(list_node_capacities(nodes, (), {})), known, now),
+            max(0, MOST_RUNNING - running),
+        )
+    )
 
 
 def _propose(
-    requests: Sequence[WarmRequest], pool: NodePool, known: Mapping[WarmUpSite, WarmUpState], now: float
+    requests: Sequence[WarmRequest],
+    pool: NodePool,
+    known: Mapping[WarmUpSite, WarmUpState],
+    now: float,
 ) -> Iterator[tuple[WarmUpSite, str]]:
-    """Yield one warm-up per node at most. Every request gets its first node before any gets its second."""
+    """Yield one warm-up per node at most.
+
+    Every request gets its first node before any gets its second.
+    """
     load = Counter(site.node_id for site in known)
     busy = {site.node_id for site, warm_up in known.items() if warm_up.is_running}
-    running = Counter(site.workload.project for site, warm_up in known.items() if warm_up.is_running)
+    running = Counter(
+        site.workload.project for site, warm_up in known.items() if warm_up.is_running
+    )
     unused = ~pool.mask(load)
-    available = ~pool.mask(busy | {node_id for node_id, count in load.items() if count >= WORKLOADS_PER_NODE})
+    available = ~pool.mask(
+        busy | {node_id for node_id, count in load.items() if count >= WORKLOADS_PER_NODE}
+    )
     nodes_of: dict[WarmUpKey, list[str]] = {}
     for site in known:
         nodes_of.setdefault(site.workload, []).append(site.node_id)
@@ -156,7 +221,9 @@ def _propose(
             owned = pool.mask(own)
             candidates = fitting & available & ~owned
             if (fitting & owned).sum() < wanted and candidates.any():
-                column = int((candidates & unused if (candidates & unused).any() else candidates).argmax())
+                column = int(
+                    (candidates & unused if (candidates & unused).any() else candidates).argmax()
+                )
                 available[column] = False
                 node_id = pool.nodes[column].id
                 own.append(node_id)
@@ -166,7 +233,12 @@ def _propose(
     jobs = {request.workload: request.job_id for request in reversed(requests)}
     for site, warm_up in known.items():
         is_due = warm_up.due_at <= now and site.workload in jobs
-        if is_due and site.node_id in pool and site.node_id not in busy and running[site.workload.project] < MOST_PER_PROJECT:
+        if (
+            is_due
+            and site.node_id in pool
+            and site.node_id not in busy
+            and running[site.workload.project] < MOST_PER_PROJECT
+        ):
             busy.add(site.node_id)
             running[site.workload.project] += 1
             yield site, jobs[site.workload]

@@ -17,14 +17,19 @@ MOST_WANTED = 2048
 
 
 def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> ClusterDemand:
-    """Include the jobs that run, because the autoscaler compares the demand with all resources, used or not.
+    """Include the jobs that run, because the autoscaler compares the demand with all resources,
+    used or not.
 
-    More nodes do not help a job at its project's limit or quota, so such a job does not count."""
+    More nodes do not help a job at its project's limit or quota, so such a job does not count.
+    """
     wanted: Counter[NodeRequirements] = Counter()
     left = MOST_WANTED
     accounts = decided.shares.accounts
     below_limit = {name: max(0.0, account.below_limit) for name, account in accounts.items()}
-    in_quota = {name: max(0.0, sum(one.firm_left().values())) if one.project.quota else math.inf for name, one in accounts.items()}
+    in_quota = {
+        name: max(0.0, sum(one.firm_left().values())) if one.project.quota else math.inf
+        for name, one in accounts.items()
+    }
     for request in decided.queue:
         if left <= 0:
             break
@@ -33,7 +38,9 @@ def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> 
         limit = below_limit.get(request.project, math.inf)
         quota = in_quota.get(request.project, math.inf)
         allowed = limit if request.preemptible else min(limit, quota)
-        nodes = request.nodes if not each or each * request.nodes <= allowed else int(allowed / each)
+        nodes = (
+            request.nodes if not each or each * request.nodes <= allowed else int(allowed / each)
+        )
         if nodes >= request.fewest:
             wanted[request.need] += nodes
             left -= nodes

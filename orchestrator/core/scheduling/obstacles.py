@@ -33,17 +33,28 @@ def _explain_too_few(pool: NodePool, need: NodeRequirements, count: int) -> str:
     matching = pool.matching(selector)
     offer = _offer(pool, selector)
     if large >= count:
-        mix = "; to mix GPU types, list them in resources.gpu_type" if GPU_TYPE in selector.same and len(selector.gpu_types) < 2 else ""
+        mix = (
+            "; to mix GPU types, list them in resources.gpu_type"
+            if GPU_TYPE in selector.same and len(selector.gpu_types) < 2
+            else ""
+        )
         return (
-            f"{_format_node_count(pool.large_enough_in_domain(need), 'is', 'are')} suitable with the same "
-            f"{_format_label_names(selector.same)}{offer}{mix}"
+            f"{_format_node_count(pool.large_enough_in_domain(need), 'is', 'are')} suitable with "
+            f"the same {_format_label_names(selector.same)}{offer}{mix}"
         )
     if large == len(pool.nodes):
         return f"{_format_node_count(large, 'is', 'are')} ready"
     if large == matching:
         return f"{_format_node_count(matching, 'matches', 'match')}{offer}"
-    largest = "" if large else f"; the largest has {describe_capacity(pool.largest(selector, free=False), need.room)}"
-    return f"{_format_node_count(large, 'is', 'are', _matching_qualifier(selector))} large enough, even when idle{largest}{offer}"
+    largest = (
+        ""
+        if large
+        else f"; the largest has {describe_capacity(pool.largest(selector, free=False), need.room)}"
+    )
+    return (
+        f"{_format_node_count(large, 'is', 'are', _matching_qualifier(selector))} large enough, "
+        f"even when idle{largest}{offer}"
+    )
 
 
 def _explain_too_full(pool: NodePool, need: NodeRequirements, count: int) -> str:
@@ -68,17 +79,32 @@ def _offer(pool: NodePool, selector: NodeSelector) -> str:
     for name in selector.names:
         values = pool.values(name)
         if values:
-            listed = _format_items([f"{value} ({format_quantity(count, 'node')})" for value, count in sorted(values.items())])
+            listed = _format_items(
+                [
+                    f"{value} ({format_quantity(count, 'node')})"
+                    for value, count in sorted(values.items())
+                ]
+            )
             text += f"; {'GPU types' if name == GPU_TYPE else f'values of {name}'}: {listed}"
         elif name != GPU_TYPE:
-            text += f"; no node has the label {name}; labels: {_format_items(sorted(pool.label_names - {RAY_GPU_TYPE})) or 'none'}"
+            text += (
+                f"; no node has the label {name}; "
+                f"labels: {_format_items(sorted(pool.label_names - {RAY_GPU_TYPE})) or 'none'}"
+            )
         elif selector.gpu_types:
-            text += f"; no node reports a GPU type; an operator can set it with the node label {GPU_TYPE}"
+            text += (
+                "; no node reports a GPU type; "
+                f"an operator can set it with the node label {GPU_TYPE}"
+            )
     return text
 
 
 def _matching_qualifier(selector: NodeSelector) -> str:
-    return " matching" if selector.gpu_types or selector.labels or set(selector.same) - {GPU_TYPE} else ""
+    return (
+        " matching"
+        if selector.gpu_types or selector.labels or set(selector.same) - {GPU_TYPE}
+        else ""
+    )
 
 
 def _format_label_names(names: Sequence[str]) -> str:
@@ -86,9 +112,15 @@ def _format_label_names(names: Sequence[str]) -> str:
 
 
 def _format_items(items: Sequence[str]) -> str:
-    return ", ".join(items[:LISTED]) + (f" and {len(items) - LISTED} more" if len(items) > LISTED else "")
+    return ", ".join(items[:LISTED]) + (
+        f" and {len(items) - LISTED} more" if len(items) > LISTED else ""
+    )
 
 
 def _format_node_count(nodes: int, singular: str, plural: str, such: str = "") -> str:
     noun = f"{such} node".lstrip()
-    return f"only {format_quantity(nodes, noun)} {singular if nodes == 1 else plural}" if nodes else f"no {noun} {singular}"
+    return (
+        f"only {format_quantity(nodes, noun)} {singular if nodes == 1 else plural}"
+        if nodes
+        else f"no {noun} {singular}"
+    )

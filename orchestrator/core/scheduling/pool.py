@@ -1,7 +1,7 @@
-"""The room and the labels of all nodes as arrays, which match 1000 jobs with 1000 nodes in 0.1 s. PURE.
+"""The room and the labels of all nodes as arrays, which match 1000 jobs with 1000 nodes in 0.1 s.
 
-A domain is a set of nodes that agree in the labels ``NodeSelector.same``, such as the H100 nodes of one rack. A job's nodes are in one
-domain.
+PURE. A domain is a set of nodes that agree in the labels ``NodeSelector.same``, such as the H100
+nodes of one rack. A job's nodes are in one domain.
 """
 
 from __future__ import annotations
@@ -16,7 +16,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from orchestrator.core.model.node_labels import GPU_TYPE, NodeLabels, NodeSelector, get_label
-from orchestrator.core.model.resources import GPUS, ROUNDING, Capacity, NodeRequirements, sort_scarcest_first
+from orchestrator.core.model.resources import (
+    GPUS,
+    ROUNDING,
+    Capacity,
+    NodeRequirements,
+    sort_scarcest_first,
+)
 from workers.contract.messages import NodePlace
 
 NodeMask = NDArray[np.bool_]
@@ -64,7 +70,11 @@ class NodePool:
 
     def snapshot(self) -> NodePool:
         other = copy.copy(self)
-        other._free, other._coming, other._largest = self._free.copy(), self._coming.copy(), {True: {}, False: {}}
+        other._free, other._coming, other._largest = (
+            self._free.copy(),
+            self._coming.copy(),
+            {True: {}, False: {}},
+        )
         return other
 
     def outlook(self) -> NodePool:
@@ -74,7 +84,12 @@ class NodePool:
         other._coming[:] = 0.0
         return other
 
-    def nodes_with_capacity(self, need: NodeRequirements, barred: Collection[str] = (), kept: CapacityTable | None = None) -> NodeMask:
+    def nodes_with_capacity(
+        self,
+        need: NodeRequirements,
+        barred: Collection[str] = (),
+        kept: CapacityTable | None = None,
+    ) -> NodeMask:
         """Return the nodes that have unclaimed room now, besides ``kept``."""
         free = self._free + np.minimum(self._coming, 0.0)
         nodes = self._hold(free if kept is None else np.minimum(free, self._free - kept), need)
@@ -91,22 +106,33 @@ class NodePool:
         machines: Collection[str] = (),
         warm: Collection[str] = (),
     ) -> list[str] | None:
-        """Reserve room on ``count`` nodes of one domain and return their ids, or None if too few have room.
+        """Reserve room on ``count`` nodes of one domain and return their ids, or None if too few
+        have room.
 
-        Prefers the nodes with the least room left (best fit), then lower ids. Chooses ``avoided`` nodes last. Prefers a domain that also
-        has room for ``spares``. ``among``: from ``nodes_with_capacity``. ``preferred`` nodes come before the best fit, and so does
-        spreading the job over machines. ``machines``: the name of each node that it already has. ``warm`` nodes beat only the best fit.
+        Prefers the nodes with the least room left (best fit), then lower ids. Chooses ``avoided``
+        nodes last. Prefers a domain that also has room for ``spares``. ``among``: from
+        ``nodes_with_capacity``. ``preferred`` nodes come before the best fit, and so does spreading
+        the job over machines. ``machines``: the name of each node that it already has. ``warm``
+        nodes beat only the best fit.
         """
         fitting = self.nodes_with_capacity(need) if among is None else among
         first: list[NodeMask | IndexArray] = [~self.mask(preferred)] if preferred else []
         cold = [~self.mask(warm)] if warm else []
         if self._has_siblings:
-            first.append(self._count_siblings(fitting, np.vstack([self.mask(avoided), *first, *cold, self._free]), machines))
+            first.append(
+                self._count_siblings(
+                    fitting, np.vstack([self.mask(avoided), *first, *cold, self._free]), machines
+                )
+            )
         first += cold
         by = np.vstack([*first, self._free], dtype=np.float64) if first else None
         for selector in need.selector.choices():
             if self.most(fitting, selector) >= count:
-                ids = self._ids(self._choose(fitting, selector, count, self.mask(avoided), 0 if preferred else spares, by))
+                ids = self._ids(
+                    self._choose(
+                        fitting, selector, count, self.mask(avoided), 0 if preferred else spares, by
+                    )
+                )
                 self._add(self._free, ((need, node_id) for node_id in ids), -1.0)
                 return ids
         return None
@@ -126,10 +152,15 @@ class NodePool:
     def domains(self, nodes: NodeMask, selector: NodeSelector, count: int) -> list[list[str]]:
         """Return the ids of these nodes, for each domain that has at least ``count`` of them."""
         numbers = self._numbered(selector.same)[1]
-        return [self._ids(np.flatnonzero(nodes & (numbers == each))) for each in np.flatnonzero(np.bincount(numbers[nodes]) >= count)]
+        return [
+            self._ids(np.flatnonzero(nodes & (numbers == each)))
+            for each in np.flatnonzero(np.bincount(numbers[nodes]) >= count)
+        ]
 
     def nearest(self, need: NodeRequirements, count: int, barred: Collection[str]) -> list[str]:
-        """Return the ``count`` nodes of one domain that lack the least for ``need``; none if too few are large enough."""
+        """Return the ``count`` nodes of one domain that lack the least for ``need``; none if too
+        few are large enough.
+        """
         able = self._able(need) & ~self.mask(barred)
         if self.most(able, need.selector) < count:
             return []
@@ -137,14 +168,20 @@ class NodePool:
         return self._ids(self._choose(able, need.selector, count, ~able, 0, lacking))
 
     def needed_of(self, now: NodePool, need: NodeRequirements, ids: Sequence[str]) -> CapacityTable:
-        """Return how much of the room that is free ``now`` must stay free, so that ``need`` loses nothing on these nodes of an outlook."""
-        return np.maximum(np.array(self.vector(need))[:, None] - (self._free - now._free), 0.0) * self.mask(ids)
+        """Return how much of the room that is free ``now`` must stay free, so that ``need`` loses
+        nothing on these nodes of an outlook.
+        """
+        return np.maximum(
+            np.array(self.vector(need))[:, None] - (self._free - now._free), 0.0
+        ) * self.mask(ids)
 
     def vector(self, need: NodeRequirements) -> tuple[float, ...]:
         """Return the amounts in the order of the rows."""
         found = self._vectors.get(need)
         if found is None:
-            found = self._vectors[need] = tuple(float(need.room.get(name, 0.0)) for name in self._rows)
+            found = self._vectors[need] = tuple(
+                float(need.room.get(name, 0.0)) for name in self._rows
+            )
         return found
 
     def free_on(self, node_id: str) -> list[float]:
@@ -159,11 +196,18 @@ class NodePool:
 
     def places(self, ids: Sequence[str], first_index: int) -> tuple[NodePlace, ...]:
         nodes = map(self.node, ids)
-        return tuple(NodePlace(index, node.id, node.name, node.labels.get("rack", "")) for index, node in enumerate(nodes, first_index))
+        return tuple(
+            NodePlace(index, node.id, node.name, node.labels.get("rack", ""))
+            for index, node in enumerate(nodes, first_index)
+        )
 
     def usable(self, need: NodeRequirements, count: int) -> set[str]:
         """Return the ids of all nodes on which a job of ``count`` nodes could run."""
-        return {node_id for domain in self.domains(self._able(need), need.selector, count) for node_id in domain}
+        return {
+            node_id
+            for domain in self.domains(self._able(need), need.selector, count)
+            for node_id in domain
+        }
 
     def matching(self, selector: NodeSelector) -> int:
         """Return how many nodes have the right labels."""
@@ -182,11 +226,15 @@ class NodePool:
         return self.most(self._hold(self._free, need), need.selector)
 
     def largest(self, selector: NodeSelector, *, free: bool) -> Capacity:
-        """Return the largest total or free room of a matching node, compared by the scarcest resource first."""
+        """Return the largest total or free room of a matching node, compared by the scarcest
+        resource first.
+        """
         known = self._largest[free]
         if selector not in known:
             table = (self._free if free else self._total)[:, self._matches(selector)]
-            known[selector] = dict(zip(self._rows, table[:, np.lexsort(table[::-1])[-1]].tolist(), strict=True))
+            known[selector] = dict(
+                zip(self._rows, table[:, np.lexsort(table[::-1])[-1]].tolist(), strict=True)
+            )
         return known[selector]
 
     @cached_property
@@ -196,10 +244,18 @@ class NodePool:
     def values(self, name: str) -> dict[str, int]:
         """Return how many nodes have each value of a label."""
         values, numbers = self._numbered((name,))
-        return {value: count for (value,), count in zip(values, np.bincount(numbers).tolist(), strict=True) if value}
+        return {
+            value: count
+            for (value,), count in zip(values, np.bincount(numbers).tolist(), strict=True)
+            if value
+        }
 
-    def _count_siblings(self, fitting: NodeMask, by: CapacityTable, machines: Collection[str]) -> IndexArray:
-        """Return for each fitting node how many nodes of its machine the job would have before it, if it takes them in the order ``by``."""
+    def _count_siblings(
+        self, fitting: NodeMask, by: CapacityTable, machines: Collection[str]
+    ) -> IndexArray:
+        """Return for each fitting node how many nodes of its machine the job would have before it,
+        if it takes them in the order ``by``.
+        """
         taken = Counter(machines)
         counts = np.zeros(len(self.nodes), np.intp)
         columns = np.flatnonzero(fitting)
@@ -210,9 +266,19 @@ class NodePool:
         return counts
 
     def _choose(
-        self, fitting: NodeMask, selector: NodeSelector, count: int, avoided: NodeMask, spares: int, by: CapacityTable | None = None
+        self,
+        fitting: NodeMask,
+        selector: NodeSelector,
+        count: int,
+        avoided: NodeMask,
+        spares: int,
+        by: CapacityTable | None = None,
     ) -> IndexArray:
-        """Rank the nodes ``by`` their free room, and return those of the domain that first reaches ``count``. One must be that large."""
+        """Rank the nodes ``by`` their free room, and return those of the domain that first reaches
+        ``count``.
+
+        One must be that large.
+        """
         columns = np.flatnonzero(fitting)
         by = self._free if by is None else by
         # The last key counts most; ties keep the order of ids.
@@ -224,11 +290,19 @@ class NodePool:
         sizes = np.bincount(domains)
         roomy = np.flatnonzero(np.bincount(domains[~avoided[ranked]]) >= count + spares)
         candidates = roomy if len(roomy) else np.flatnonzero(sizes >= count)
-        complete_at = np.argsort(domains, kind="stable")[(np.cumsum(sizes) - sizes)[candidates] + count - 1]
+        complete_at = np.argsort(domains, kind="stable")[
+            (np.cumsum(sizes) - sizes)[candidates] + count - 1
+        ]
         return np.asarray(ranked[domains == domains[complete_at.min()]][:count])
 
-    def _add(self, table: CapacityTable, seats: Iterable[tuple[NodeRequirements, str]], sign: float) -> None:
-        known = [(self._columns[node_id], self.vector(need)) for need, node_id in seats if node_id in self._columns]
+    def _add(
+        self, table: CapacityTable, seats: Iterable[tuple[NodeRequirements, str]], sign: float
+    ) -> None:
+        known = [
+            (self._columns[node_id], self.vector(need))
+            for need, node_id in seats
+            if node_id in self._columns
+        ]
         if known:
             columns, amounts = zip(*known, strict=True)
             np.add.at(table.T, list(columns), sign * np.array(amounts))
@@ -240,7 +314,11 @@ class NodePool:
     def most(self, nodes: NodeMask, selector: NodeSelector) -> int:
         """Return the most of these nodes that are in one domain."""
         values, numbers = self._numbered(selector.same)
-        return int(np.count_nonzero(nodes) if len(values) < 2 else np.bincount(numbers[nodes], minlength=1).max())
+        return int(
+            np.count_nonzero(nodes)
+            if len(values) < 2
+            else np.bincount(numbers[nodes], minlength=1).max()
+        )
 
     def _able(self, need: NodeRequirements) -> NodeMask:
         if need not in self._large:
@@ -252,15 +330,22 @@ class NodePool:
             mask = np.ones(len(self.nodes), bool)
             for name in selector.names:
                 values, numbers = self._numbered((name,))
-                mask &= np.array([selector.allows(name, value) for (value,) in values], bool)[numbers]
+                mask &= np.array([selector.allows(name, value) for (value,) in values], bool)[
+                    numbers
+                ]
             self._matching[selector] = mask
         return self._matching[selector]
 
     def _numbered(self, names: tuple[str, ...]) -> tuple[list[tuple[str, ...]], IndexArray]:
-        """Return the combinations of values that these labels have, and for each node the number of its combination."""
+        """Return the combinations of values that these labels have, and for each node the number of
+        its combination.
+        """
         if names not in self._values:
             seen: dict[tuple[str, ...], int] = {}
-            numbers = [seen.setdefault(tuple([get_label(node.labels, name) for name in names]), len(seen)) for node in self.nodes]
+            numbers = [
+                seen.setdefault(tuple([get_label(node.labels, name) for name in names]), len(seen))
+                for node in self.nodes
+            ]
             self._values[names] = list(seen), np.array(numbers, np.intp)
         return self._values[names]
 
@@ -270,13 +355,17 @@ class NodePool:
         return mask
 
     def _table(self, rooms: Sequence[Capacity]) -> CapacityTable:
-        return np.array([[room.get(name, 0.0) for room in rooms] for name in self._rows], float).reshape(len(self._rows), len(rooms))
+        return np.array(
+            [[room.get(name, 0.0) for room in rooms] for name in self._rows], float
+        ).reshape(len(self._rows), len(rooms))
 
     def _hold(self, table: CapacityTable, need: NodeRequirements) -> NodeMask:
         """Return the nodes that match, and have enough of everything in ``table``."""
         known = self._demands.get(need)
         if known is None:
-            least = np.array([amount - ROUNDING if amount else -np.inf for amount in self.vector(need)]).reshape(-1, 1)
+            least = np.array(
+                [amount - ROUNDING if amount else -np.inf for amount in self.vector(need)]
+            ).reshape(-1, 1)
             exists = all(name in self._rows for name, amount in need.amounts if amount)
             known = self._demands[need] = least, self._matches(need.selector) & exists
         return np.asarray(np.logical_and.reduce(table >= known[0]) & known[1])

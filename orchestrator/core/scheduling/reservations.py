@@ -1,7 +1,8 @@
-"""Keeps room for a job that must wait for others to end, so that smaller jobs cannot starve it (backfill). PURE.
+"""Keeps room for a job that must wait for others to end, so that smaller jobs cannot starve it
+(backfill).
 
-A job reserves only the nodes that it will use, and there only what it needs. Others may use that room if they will make way for it, or end
-before it can start (Lifka, EASY, 1995).
+PURE. A job reserves only the nodes that it will use, and there only what it needs. Others may use
+that room if they will make way for it, or end before it can start (Lifka, EASY, 1995).
 """
 
 from __future__ import annotations
@@ -19,9 +20,14 @@ from orchestrator.core.scheduling.victims import CappedRequest
 
 
 class BackfillReservation:
-    """``outlook``: the room that ``bid`` could get by preempting. ``ending``: the holders that it cannot preempt, with a known end."""
+    """``outlook``: the room that ``bid`` could get by preempting.
 
-    def __init__(self, bid: CappedRequest, pool: NodePool, outlook: NodePool, ending: Iterable[RunningJob]) -> None:
+    ``ending``: the holders that it cannot preempt, with a known end.
+    """
+
+    def __init__(
+        self, bid: CappedRequest, pool: NodePool, outlook: NodePool, ending: Iterable[RunningJob]
+    ) -> None:
         self.bid = bid
         self._pool = pool.snapshot()
         self._outlook = outlook
@@ -30,7 +36,11 @@ class BackfillReservation:
     def admits(self, other: CappedRequest, now: float) -> bool:
         """Return whether a job that is behind may start in the reserved room."""
         same_project = other.request.project == self.bid.request.project
-        makes_way = other.request.preemptible and not other.request.only_spares and (not other.in_quota or same_project)
+        makes_way = (
+            other.request.preemptible
+            and not other.request.only_spares
+            and (not other.in_quota or same_project)
+        )
         return makes_way or now + other.request.longest_run_s <= self.start_at < math.inf
 
     @cached_property
@@ -41,19 +51,28 @@ class BackfillReservation:
 
         def fits(ended: int) -> bool:
             pool = self._after(ended)
-            return pool.most(pool.nodes_with_capacity(need, request.barred), need.selector) >= request.fewest
+            return (
+                pool.most(pool.nodes_with_capacity(need, request.barred), need.selector)
+                >= request.fewest
+            )
 
         return bisect_left(range(len(self._ending) + 1), True, key=fits)
 
     def _after(self, ended: int) -> NodePool:
         pool = self._outlook.outlook()
-        pool.give_back((holder.need, node) for holder in self._ending[:ended] for node in holder.nodes)
+        pool.give_back(
+            (holder.need, node) for holder in self._ending[:ended] for node in holder.nodes
+        )
         return pool
 
     @property
     def start_at(self) -> float:
         """When the job can start, in Unix seconds; infinite if that is unknown."""
-        return self._ending[self._ends_needed - 1].ends_at if 0 < self._ends_needed <= len(self._ending) else math.inf
+        return (
+            self._ending[self._ends_needed - 1].ends_at
+            if 0 < self._ends_needed <= len(self._ending)
+            else math.inf
+        )
 
     @cached_property
     def _then(self) -> NodePool:
@@ -69,12 +88,21 @@ class BackfillReservation:
         return self._then.needed_of(self._pool, self.bid.need, self.nodes)
 
 
-def find_barred_nodes(bid: CappedRequest, reservations: Sequence[BackfillReservation], now: float) -> frozenset[str]:
+def find_barred_nodes(
+    bid: CappedRequest, reservations: Sequence[BackfillReservation], now: float
+) -> frozenset[str]:
     """Return the nodes on which ``bid`` must not claim room."""
-    return bid.request.barred.union(*(reservation.nodes for reservation in reservations if not reservation.admits(bid, now)))
+    return bid.request.barred.union(
+        *(reservation.nodes for reservation in reservations if not reservation.admits(bid, now))
+    )
 
 
-def reserved_capacity(bid: CappedRequest, reservations: Sequence[BackfillReservation], now: float) -> CapacityTable | None:
-    """Return the free room that ``bid`` must leave. Reservations overlap, because their jobs can use the same nodes in turn."""
+def reserved_capacity(
+    bid: CappedRequest, reservations: Sequence[BackfillReservation], now: float
+) -> CapacityTable | None:
+    """Return the free room that ``bid`` must leave.
+
+    Reservations overlap, because their jobs can use the same nodes in turn.
+    """
     tables = [reservation.kept for reservation in reservations if not reservation.admits(bid, now)]
     return reduce(np.maximum, tables) if tables else None

@@ -1,6 +1,7 @@
-"""Changes the spec of a job for a retry, or while it is active. Changes are new values by dotted field name. PURE.
+"""Changes the spec of a job for a retry, or while it is active.
 
-Invariant: a changed spec is validated like a new one, with the same error messages.
+Changes are new values by dotted field name. PURE. Invariant: a changed spec is validated like a new
+one, with the same error messages.
 """
 
 from __future__ import annotations
@@ -10,23 +11,41 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from keepstep.common.validation.field_paths import ENTRIES, GOAL_REQUIRED, lacks_goal, split_field_name
-from orchestrator.core.spec.errors import FieldError, InvalidSpecError, list_field_errors, section_model
+from keepstep.common.validation.field_paths import (
+    ENTRIES,
+    GOAL_REQUIRED,
+    lacks_goal,
+    split_field_name,
+)
+from orchestrator.core.spec.errors import (
+    FieldError,
+    InvalidSpecError,
+    list_field_errors,
+    section_model,
+)
 from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_values
 from orchestrator.core.spec.sections import FOLLOW_GPUS
 
 # Reset the first field if only the second one changes.
 BELONGS_TO = {"strategy": "framework", "left_out": "bundle"}
-LIVE_FIELDS = ("priority", "restart.max_user_errors", "restart.max_infrastructure", "restart.window_hours")
+LIVE_FIELDS = (
+    "priority",
+    "restart.max_user_errors",
+    "restart.max_infrastructure",
+    "restart.window_hours",
+)
 TWICE = "is changed twice; give one value"
-NOT_OF_A_RETRY = "a retry always starts from a checkpoint of its own job; choose it with `step`, or submit a new job"
+NOT_OF_A_RETRY = (
+    "a retry always starts from a checkpoint of its own job; "
+    "choose it with `step`, or submit a new job"
+)
 
 
 def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     """Return ``spec`` with new values by dotted name. Raises InvalidSpec.
 
-    A mapping changes only the entries that it names. Null removes an entry of env, secrets, labels, inputs or outputs.
-    For ranks, cores and memory, it lets the server choose.
+    A mapping changes only the entries that it names. Null removes an entry of env, secrets, labels,
+    inputs or outputs. For ranks, cores and memory, it lets the server choose.
     """
     whole = dump_spec(spec)
     whole["resources"] |= dict.fromkeys(spec.resources.left_open)
@@ -44,24 +63,38 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
         if (other,) in changed and (field,) not in changed:
             del whole[field]
     if isinstance(whole["resources"], dict):
-        whole["resources"] = {name: value for name, value in whole["resources"].items() if value is not None or name not in FOLLOW_GPUS}
+        whole["resources"] = {
+            name: value
+            for name, value in whole["resources"].items()
+            if value is not None or name not in FOLLOW_GPUS
+        }
     try:
         return JobSpec.model_validate(whole)
     except ValidationError as error:
         raise InvalidSpecError(*list_field_errors(error)) from error
 
 
-def with_live_changes(spec: JobSpec, changes: Mapping[str, Any]) -> tuple[JobSpec, Mapping[str, str]]:
-    """Return the spec of an active job with ``changes``, and the new values of its secrets. Raises InvalidSpec.
+def with_live_changes(
+    spec: JobSpec, changes: Mapping[str, Any]
+) -> tuple[JobSpec, Mapping[str, str]]:
+    """Return the spec of an active job with ``changes``, and the new values of its secrets. Raises
+    InvalidSpec.
 
-    Secrets keep their names, because the launchers have checked those against what libraries read at import."""
+    Secrets keep their names, because the launchers have checked those against what libraries read
+    at import.
+    """
     allowed = (*LIVE_FIELDS, *(f"secrets.{name}" for name in spec.secrets))
     # A wrong name may be a secret's value.
     if any(name not in allowed or value is None for name, value in changes.items()):
-        text = f"an active job takes new values only for {', '.join(allowed)}. For other changes, cancel it and use `keepstep retry --set`"
+        text = (
+            f"an active job takes new values only for {', '.join(allowed)}. "
+            "For other changes, cancel it and use `keepstep retry --set`"
+        )
         raise InvalidSpecError(FieldError("set", text))
     changed, values = split_secret_values(with_changes(spec, changes))
-    return spec.model_copy(update={"priority": changed.priority, "restart": changed.restart}), values
+    return spec.model_copy(
+        update={"priority": changed.priority, "restart": changed.restart}
+    ), values
 
 
 def _leaves(changes: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -70,7 +103,11 @@ def _leaves(changes: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Any]]
         if where[0] == "start_from":
             raise InvalidSpecError(FieldError("start_from", NOT_OF_A_RETRY))
         info = JobSpec.model_fields.get(name)
-        if isinstance(value, Mapping) and info is not None and (name in ENTRIES or section_model(info) is not None):
+        if (
+            isinstance(value, Mapping)
+            and info is not None
+            and (name in ENTRIES or section_model(info) is not None)
+        ):
             yield from (((name, str(inner)), item) for inner, item in value.items())
         else:
             yield where, value
@@ -86,11 +123,17 @@ def _put(whole: dict[str, Any], where: tuple[str, ...], value: Any) -> None:
         whole[section] = {}
     inner = whole.get(section)
     if not isinstance(inner, dict):
-        raise InvalidSpecError(FieldError(".".join(where), f"unknown field; {section} has no fields of its own"))
+        raise InvalidSpecError(
+            FieldError(".".join(where), f"unknown field; {section} has no fields of its own")
+        )
     if below:
         siblings = inner.get(name)
         if not isinstance(siblings, dict | None):
-            raise InvalidSpecError(FieldError(".".join(where), f"unknown field; {section}.{name} has no fields of its own"))
+            raise InvalidSpecError(
+                FieldError(
+                    ".".join(where), f"unknown field; {section}.{name} has no fields of its own"
+                )
+            )
         inner[name] = {**(siblings or {}), below[0]: value}
     elif value is not None or section not in ENTRIES:
         inner[name] = value
@@ -98,4 +141,9 @@ def _put(whole: dict[str, Any], where: tuple[str, ...], value: Any) -> None:
         del inner[name]
     else:
         known = ", ".join(sorted(inner)) or "nothing"
-        raise InvalidSpecError(FieldError(".".join(where), f"does not exist, so it cannot be removed; {section} has {known[:200]}"))
+        raise InvalidSpecError(
+            FieldError(
+                ".".join(where),
+                f"does not exist, so it cannot be removed; {section} has {known[:200]}",
+            )
+        )

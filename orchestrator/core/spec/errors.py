@@ -1,4 +1,7 @@
-"""Turns validation errors into one message for each bad field, with the limit and the remedy. PURE."""
+"""Turns validation errors into one message for each bad field, with the limit and the remedy.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,9 @@ WHAT: dict[str, str] = {  # by pydantic's error type; the field's description ad
 
 @dataclass(frozen=True)
 class FieldError:
-    """An error in ``field``, a dotted name such as ``resources.nodes``, or empty for the whole body."""
+    """An error in ``field``, a dotted name such as ``resources.nodes``, or empty for the whole
+    body.
+    """
 
     field: str
     message: str
@@ -63,13 +68,23 @@ class InvalidSpecError(ValueError):
 
 
 def section_model(info: FieldInfo) -> type[BaseModel] | None:
-    """Return the model of a field that is a section of the spec, even if it may be null. None for any other field."""
-    kinds = () if get_origin(info.annotation) is tuple else (info.annotation, *get_args(info.annotation))
-    return next((kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)), None)
+    """Return the model of a field that is a section of the spec, even if it may be null. None for
+    any other field.
+    """
+    kinds = (
+        ()
+        if get_origin(info.annotation) is tuple
+        else (info.annotation, *get_args(info.annotation))
+    )
+    return next(
+        (kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)), None
+    )
 
 
 def list_field_errors(error: ValidationError, model: type[BaseModel] = JobSpec) -> list[FieldError]:
-    """Return an error for each bad field of ``model``, in order. At most MAX_PROBLEMS + 1, so that callers notice more."""
+    """Return an error for each bad field of ``model``, in order. At most MAX_PROBLEMS + 1, so that
+    callers notice more.
+    """
     found: dict[str, FieldError] = {}
     for item in error.errors(include_url=False):
         path, info, section = _locate(item["loc"], model)
@@ -77,7 +92,9 @@ def list_field_errors(error: ValidationError, model: type[BaseModel] = JobSpec) 
             path = path[:1]
         context = item.get("ctx", {})
         name = context.get("field") or ".".join(path)
-        short_of_bad_entries = item["type"] == "too_short" and any(other.startswith(f"{name}.") for other in found)
+        short_of_bad_entries = item["type"] == "too_short" and any(
+            other.startswith(f"{name}.") for other in found
+        )
         # Each branch of a union reports the same field.
         if name not in found and not short_of_bad_entries:
             found[name] = FieldError(name, _message(item, info, section))
@@ -86,17 +103,29 @@ def list_field_errors(error: ValidationError, model: type[BaseModel] = JobSpec) 
     return list(found.values())
 
 
-def _locate(loc: tuple[int | str, ...], section: type[BaseModel]) -> tuple[list[str], FieldInfo | None, type[BaseModel]]:
-    """Return the path of a pydantic error without union tags, the field there, and the section that contains it."""
+def _locate(
+    loc: tuple[int | str, ...], section: type[BaseModel]
+) -> tuple[list[str], FieldInfo | None, type[BaseModel]]:
+    """Return the path of a pydantic error without union tags, the field there, and the section that
+    contains it.
+    """
     path: list[str] = []
     for depth, part in enumerate(loc):
         path.append(str(part))
         info = section.model_fields.get(str(part))
         if info is None:
             return path, None, section
-        if get_origin(info.annotation) is tuple and (entry := get_args(info.annotation)[0]) is After and len(loc) > depth + 1:
+        if (
+            get_origin(info.annotation) is tuple
+            and (entry := get_args(info.annotation)[0]) is After
+            and len(loc) > depth + 1
+        ):
             below, inner_info, section = _locate(loc[depth + 2 :], entry)
-            return [*path, str(loc[depth + 1]), *below], inner_info or (None if below else info), section
+            return (
+                [*path, str(loc[depth + 1]), *below],
+                inner_info or (None if below else info),
+                section,
+            )
         inner = section_model(info)
         if inner is not None:
             if depth + 1 == len(loc):
@@ -129,7 +158,9 @@ def _describe_unknown_field(name: str, section: type[BaseModel]) -> str:
 
 
 def _find_longer_names(name: str, section: type[BaseModel]) -> list[str]:
-    """Return the dotted names of the fields in and below ``section`` that begin with the word ``name``."""
+    """Return the dotted names of the fields in and below ``section`` that begin with the word
+    ``name``.
+    """
     found = []
     for field, info in public_fields(section).items():
         if field == name or field.startswith(f"{name}_"):
@@ -141,7 +172,9 @@ def _find_longer_names(name: str, section: type[BaseModel]) -> list[str]:
 
 
 def describe_field_error(item: Any, allowed: str | None) -> str:
-    """Describe one pydantic error. ``allowed``: the description of the field, which states its limit."""
+    """Describe one pydantic error. ``allowed``: the description of the field, which states its
+    limit.
+    """
     what = WHAT.get(item["type"], item["msg"])
     # Never repeat a secret.
     show_value = item["type"] != "missing" and item["loc"][:1] != ("secrets",)

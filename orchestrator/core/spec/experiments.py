@@ -1,4 +1,7 @@
-"""The sections of the job spec that are about several jobs: ``after``, ``sweep`` and ``study``. PURE."""
+"""The sections of the job spec that are about several jobs: ``after``, ``sweep`` and ``study``.
+
+PURE.
+"""
 
 from __future__ import annotations
 
@@ -13,23 +16,41 @@ from orchestrator.core.spec.sections import MAX_NODES, SpecSection
 from orchestrator.core.spec.value_types import EnvName, make_spec_error
 
 MAX_MEMBERS = 20_000
-SweepParameter = tuple[str, ...] | dict[Literal["uniform", "log_uniform", "range"], tuple[float, float]]
-_RISING = re.compile(r"(?<![a-z])(acc|accuracy|auc|auroc|bleu|f1|iou|map|precision|recall|reward|rouge)(?![a-z])", re.IGNORECASE)
-_FORMS = "must be a list of values, {uniform: [low, high]}, {log_uniform: [low, high]} or {range: [first, last]}"
+SweepParameter = (
+    tuple[str, ...] | dict[Literal["uniform", "log_uniform", "range"], tuple[float, float]]
+)
+_RISING = re.compile(
+    r"(?<![a-z])(acc|accuracy|auc|auroc|bleu|f1|iou|map|precision|recall|reward|rouge)(?![a-z])",
+    re.IGNORECASE,
+)
+_FORMS = (
+    "must be a list of values, {uniform: [low, high]}, {log_uniform: [low, "
+    "high]} or {range: [first, last]}"
+)
 
 
 class After(SpecSection):
     """A job that must end first."""
 
-    job: str = Field(min_length=1, max_length=200, description="Id or name of the job. KeepStep replaces a name by the id at submit.")
-    state: Literal["succeeded", "failed", "ended"] = Field(default="succeeded", description="succeeded, failed, or ended in any way.")
+    job: str = Field(
+        min_length=1,
+        max_length=200,
+        description="Id or name of the job. KeepStep replaces a name by the id at submit.",
+    )
+    state: Literal["succeeded", "failed", "ended"] = Field(
+        default="succeeded", description="succeeded, failed, or ended in any way."
+    )
 
 
 def _parameter(value: object) -> SweepParameter:
     """Report one error for the parameter, instead of one for each form that it might have."""
     if isinstance(value, list | tuple):
         return _values(value)
-    if not (isinstance(value, dict) and len(value) == 1 and value.keys() <= {"uniform", "log_uniform", "range"}):
+    if not (
+        isinstance(value, dict)
+        and len(value) == 1
+        and value.keys() <= {"uniform", "log_uniform", "range"}
+    ):
         raise make_spec_error(_FORMS)
     ((kind, ends),) = value.items()
     low = high = math.nan
@@ -37,7 +58,9 @@ def _parameter(value: object) -> SweepParameter:
         # YAML reads 1e-4 as text.
         low, high = map(float, ends if isinstance(ends, list | tuple) else ())
     if not -1e15 <= low <= high <= 1e15:
-        raise make_spec_error(f"{kind} needs two numbers between -10^15 and 10^15, the lower one first")
+        raise make_spec_error(
+            f"{kind} needs two numbers between -10^15 and 10^15, the lower one first"
+        )
     if kind == "log_uniform" and low <= 0:
         raise make_spec_error("log_uniform needs numbers above 0; use uniform")
     if kind == "range" and not (low.is_integer() and high.is_integer()):
@@ -46,7 +69,9 @@ def _parameter(value: object) -> SweepParameter:
 
 
 def _values(given: list[object] | tuple[object, ...]) -> tuple[str, ...]:
-    if not 1 <= len(given) <= MAX_MEMBERS or not all(isinstance(value, str | int | float) for value in given):
+    if not 1 <= len(given) <= MAX_MEMBERS or not all(
+        isinstance(value, str | int | float) for value in given
+    ):
         raise make_spec_error(f"must have 1 to {MAX_MEMBERS} strings or numbers")
     values = tuple(str(value).lower() if isinstance(value, bool) else str(value) for value in given)
     if any(len(value) > 1000 or not value.isprintable() for value in values):
@@ -58,27 +83,50 @@ def list_choices(parameter: SweepParameter) -> tuple[str, ...] | range | None:
     """Return the values that a parameter can have; None if it is continuous."""
     if isinstance(parameter, tuple):
         return parameter
-    return range(int(parameter["range"][0]), int(parameter["range"][1]) + 1) if "range" in parameter else None
+    return (
+        range(int(parameter["range"][0]), int(parameter["range"][1]) + 1)
+        if "range" in parameter
+        else None
+    )
 
 
 class SweepMetric(SpecSection):
     """How to rank the members."""
 
-    name: str = Field(min_length=1, max_length=200, description="A metric of `run.step`, 1 to 200 characters.")
-    goal: Literal["minimize", "maximize"] = Field(default="minimize", description="minimize or maximize.")
+    name: str = Field(
+        min_length=1, max_length=200, description="A metric of `run.step`, 1 to 200 characters."
+    )
+    goal: Literal["minimize", "maximize"] = Field(
+        default="minimize", description="minimize or maximize."
+    )
 
     @model_validator(mode="after")
     def _default_is_plausible(self) -> SweepMetric:
-        if "goal" not in self.model_fields_set and _RISING.search(self.name) and "loss" not in self.name.lower():
-            raise make_spec_error("is required, because higher values of this metric are usually better; use maximize", "sweep.metric.goal")
+        if (
+            "goal" not in self.model_fields_set
+            and _RISING.search(self.name)
+            and "loss" not in self.name.lower()
+        ):
+            raise make_spec_error(
+                "is required, because higher values of this metric are usually better; "
+                "use maximize",
+                "sweep.metric.goal",
+            )
         return self
 
 
 class Halving(SpecSection):
     """Successive halving: all members stop at a rung, and only the best go on."""
 
-    min_steps: int = Field(ge=1, le=10**12, description="Steps to the first rung, from 1 to below `success.steps`.")
-    factor: int = Field(default=3, ge=2, le=100, description="One in this many goes on, to a rung this many times as far; 2 to 100.")
+    min_steps: int = Field(
+        ge=1, le=10**12, description="Steps to the first rung, from 1 to below `success.steps`."
+    )
+    factor: int = Field(
+        default=3,
+        ge=2,
+        le=100,
+        description="One in this many goes on, to a rung this many times as far; 2 to 100.",
+    )
 
 
 class Sweep(SpecSection):
@@ -87,21 +135,43 @@ class Sweep(SpecSection):
     parameters: dict[EnvName, Annotated[SweepParameter, BeforeValidator(_parameter)]] = Field(
         min_length=1,
         max_length=32,
-        description="1 to 32 variables, each with a list of values, {uniform: [low, high]}, {log_uniform: [low, high]} or"
-        " {range: [first, last]}. `$NAME` in the command stands for the value.",
+        description=(
+            "1 to 32 variables, each with a list of values, {uniform: [low, high]}, "
+            "{log_uniform: [low, high]} or {range: [first, last]}. "
+            "`$NAME` in the command stands for the value."
+        ),
     )
     count: int | None = Field(
-        default=None, ge=1, le=MAX_MEMBERS, description=f"Members with random values, 1 to {MAX_MEMBERS}; null: one for each combination."
+        default=None,
+        ge=1,
+        le=MAX_MEMBERS,
+        description=(
+            f"Members with random values, 1 to {MAX_MEMBERS}; null: one for each combination."
+        ),
     )
-    seed: int = Field(default=0, ge=0, lt=2**32, description="The same seed draws the same values; 0 to 2^32 - 1.")
-    max_parallel: int = Field(default=8, ge=1, le=1000, description="Members that run or wait for nodes at a time, 1 to 1000.")
-    metric: SweepMetric | None = Field(default=None, description="{name, goal}: ranks the members; null: all of them must succeed.")
-    halving: Halving | None = Field(default=None, description="{min_steps, factor}; null: all members run to the end.")
+    seed: int = Field(
+        default=0, ge=0, lt=2**32, description="The same seed draws the same values; 0 to 2^32 - 1."
+    )
+    max_parallel: int = Field(
+        default=8,
+        ge=1,
+        le=1000,
+        description="Members that run or wait for nodes at a time, 1 to 1000.",
+    )
+    metric: SweepMetric | None = Field(
+        default=None, description="{name, goal}: ranks the members; null: all of them must succeed."
+    )
+    halving: Halving | None = Field(
+        default=None, description="{min_steps, factor}; null: all members run to the end."
+    )
 
     @property
     def combinations(self) -> int | None:
         """None if a parameter is continuous."""
-        return math.prod(len(list_choices(parameter) or ()) for parameter in self.parameters.values()) or None
+        return (
+            math.prod(len(list_choices(parameter) or ()) for parameter in self.parameters.values())
+            or None
+        )
 
     @property
     def size(self) -> int:
@@ -114,13 +184,26 @@ class Sweep(SpecSection):
     @model_validator(mode="after")
     def _has_a_size(self) -> Sweep:
         if not self.size:
-            raise make_spec_error("is required with uniform or log_uniform; say how many members to draw", "sweep.count")
+            raise make_spec_error(
+                "is required with uniform or log_uniform; say how many members to draw",
+                "sweep.count",
+            )
         if self.size > MAX_MEMBERS:
-            raise make_spec_error(f"have more than {MAX_MEMBERS} combinations; use fewer values, or set sweep.count", "sweep.parameters")
+            raise make_spec_error(
+                f"have more than {MAX_MEMBERS} combinations; use fewer values, or set sweep.count",
+                "sweep.parameters",
+            )
         if self.size > (self.combinations or MAX_MEMBERS):
-            raise make_spec_error(f"is more than the {self.combinations} combinations of the parameters; leave it out", "sweep.count")
+            raise make_spec_error(
+                f"is more than the {self.combinations} combinations of the parameters; "
+                "leave it out",
+                "sweep.count",
+            )
         if self.halving is not None and self.metric is None:
-            raise make_spec_error("is required for halving; for example, use {name: loss, goal: minimize}", "sweep.metric")
+            raise make_spec_error(
+                "is required for halving; for example, use {name: loss, goal: minimize}",
+                "sweep.metric",
+            )
         return self
 
 
@@ -130,28 +213,81 @@ class Study(SpecSection):
     kind: Literal["resume", "precision", "scaling", "compare", "preflight"] = Field(
         description="resume, precision, scaling, compare or preflight."
     )
-    steps: int = Field(default=100, ge=1, le=10**6, description="The most steps of each trial, 1 to 10^6; for resume, 3 to 2000.")
-    minutes: float = Field(default=30, gt=0, le=10_000, description="The longest run of each trial, above 0, up to 10000.")
-    seed: int = Field(default=0, ge=0, lt=2**32, description="The seed of the trials, 0 to 2^32 - 1.")
-    repeats: int = Field(default=3, ge=1, le=10, description="How often each variant runs to measure its speed, 1 to 10.")
-    metric: str = Field(default="loss", min_length=1, max_length=200, description="The metric to compare, 1 to 200 characters.")
-    tolerance: float = Field(default=0.02, gt=0, le=1, description="For precision: the largest relative difference, above 0, up to 1.")
+    steps: int = Field(
+        default=100,
+        ge=1,
+        le=10**6,
+        description="The most steps of each trial, 1 to 10^6; for resume, 3 to 2000.",
+    )
+    minutes: float = Field(
+        default=30,
+        gt=0,
+        le=10_000,
+        description="The longest run of each trial, above 0, up to 10000.",
+    )
+    seed: int = Field(
+        default=0, ge=0, lt=2**32, description="The seed of the trials, 0 to 2^32 - 1."
+    )
+    repeats: int = Field(
+        default=3,
+        ge=1,
+        le=10,
+        description="How often each variant runs to measure its speed, 1 to 10.",
+    )
+    metric: str = Field(
+        default="loss",
+        min_length=1,
+        max_length=200,
+        description="The metric to compare, 1 to 200 characters.",
+    )
+    tolerance: float = Field(
+        default=0.02,
+        gt=0,
+        le=1,
+        description="For precision: the largest relative difference, above 0, up to 1.",
+    )
     nodes: tuple[Annotated[int, Field(ge=1, le=MAX_NODES)], ...] = Field(
-        default=(), strict=False, max_length=8, description=f"For scaling: 2 to 8 numbers of nodes, each 1 to {MAX_NODES}."
+        default=(),
+        strict=False,
+        max_length=8,
+        description=f"For scaling: 2 to 8 numbers of nodes, each 1 to {MAX_NODES}.",
     )
     batch: Literal["fixed", "grows"] | None = Field(
-        default=None, description="Whether the global batch is fixed, or for scaling grows with the nodes; null: KeepStep finds out."
+        default=None,
+        description=(
+            "Whether the global batch is fixed, or for scaling grows with the nodes; "
+            "null: KeepStep finds out."
+        ),
     )
     # Admission validates these. With JsonValue, each error would copy all names above it.
     others: tuple[dict[str, Any], ...] = Field(
-        default=(), strict=False, max_length=7, description="For compare: 1 to 7 more job specs. They get the secrets of this one."
+        default=(),
+        strict=False,
+        max_length=7,
+        description="For compare: 1 to 7 more job specs. They get the secrets of this one.",
     )
-    until: float | None = Field(default=None, description="For compare: the value of `metric` to reach, any number; null: only speed.")
-    total_steps: int | None = Field(default=None, ge=1, le=10**12, description="Steps of the full run, 1 to 10^12; null: `success.steps`.")
+    until: float | None = Field(
+        default=None,
+        description="For compare: the value of `metric` to reach, any number; null: only speed.",
+    )
+    total_steps: int | None = Field(
+        default=None,
+        ge=1,
+        le=10**12,
+        description="Steps of the full run, 1 to 10^12; null: `success.steps`.",
+    )
     hours: tuple[Annotated[float, Field(ge=0, le=10**6)], ...] = Field(
-        default=(), strict=False, max_length=8, description="For compare: hours of people's work for each job, 0 to 10^6."
+        default=(),
+        strict=False,
+        max_length=8,
+        description="For compare: hours of people's work for each job, 0 to 10^6.",
     )
-    wage: float | None = Field(default=None, ge=0, le=10**9, description="For compare: the cost of one such hour, 0 to 10^9.")
+    wage: float | None = Field(
+        default=None,
+        ge=0,
+        le=10**9,
+        description="For compare: the cost of one such hour, 0 to 10^9.",
+    )
 
     @field_validator("nodes")
     @classmethod
@@ -161,15 +297,51 @@ class Study(SpecSection):
     @model_validator(mode="after")
     def _fits_its_kind(self) -> Study:
         rules = (
-            ("nodes", self.kind == "scaling" and len(self.nodes) < 2, "needs at least two different numbers, such as [1, 2, 4]"),
-            ("nodes", self.kind != "scaling" and self.nodes, "works only for the kind scaling; remove it"),
-            ("others", self.kind == "compare" and not self.others, "needs at least one job to compare with"),
-            ("others", self.kind != "compare" and self.others, "works only for the kind compare; remove it"),
-            ("others", any(other.get("secrets") for other in self.others), "must have no secrets; put them into `secrets` of this job"),
-            ("steps", self.kind == "resume" and not 3 <= self.steps <= 2000, "must be 3 to 2000 for the kind resume"),
-            ("steps", self.kind in ("scaling", "compare", "preflight") and self.steps < 20, "must be at least 20 to measure a speed"),
-            ("hours", self.hours and len(self.hours) != len(self.others) + 1, f"needs one number for each job: {len(self.others) + 1}"),
-            ("wage", bool(self.hours) != (self.wage is not None), "works only together with hours; give both or none"),
+            (
+                "nodes",
+                self.kind == "scaling" and len(self.nodes) < 2,
+                "needs at least two different numbers, such as [1, 2, 4]",
+            ),
+            (
+                "nodes",
+                self.kind != "scaling" and self.nodes,
+                "works only for the kind scaling; remove it",
+            ),
+            (
+                "others",
+                self.kind == "compare" and not self.others,
+                "needs at least one job to compare with",
+            ),
+            (
+                "others",
+                self.kind != "compare" and self.others,
+                "works only for the kind compare; remove it",
+            ),
+            (
+                "others",
+                any(other.get("secrets") for other in self.others),
+                "must have no secrets; put them into `secrets` of this job",
+            ),
+            (
+                "steps",
+                self.kind == "resume" and not 3 <= self.steps <= 2000,
+                "must be 3 to 2000 for the kind resume",
+            ),
+            (
+                "steps",
+                self.kind in ("scaling", "compare", "preflight") and self.steps < 20,
+                "must be at least 20 to measure a speed",
+            ),
+            (
+                "hours",
+                self.hours and len(self.hours) != len(self.others) + 1,
+                f"needs one number for each job: {len(self.others) + 1}",
+            ),
+            (
+                "wage",
+                bool(self.hours) != (self.wage is not None),
+                "works only together with hours; give both or none",
+            ),
         )
         for field, is_broken, text in rules:
             if is_broken:

@@ -12,7 +12,9 @@ from keepstep.common.validation.secret_detection import has_url_secret
 from orchestrator.core.spec.sections import SpecSection
 from orchestrator.core.spec.value_types import STORED, make_spec_error
 
-InputName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_][A-Za-z0-9._-]*$", max_length=100)]
+InputName = Annotated[
+    str, StringConstraints(pattern=r"^[A-Za-z0-9_][A-Za-z0-9._-]*$", max_length=100)
+]
 _PLACE = re.compile(r"(/|file:///|(?!file:|local:)[a-z][a-z0-9+.-]*://[^/])[^\x00-\x1f]{0,2000}")
 _FORMS = "must be an absolute path, a URL such as s3://bucket/folder, or {job: NAME, output: NAME}"
 
@@ -20,9 +22,17 @@ _FORMS = "must be an absolute path, a URL such as s3://bucket/folder, or {job: N
 class JobOutput(SpecSection):
     """An output of another job."""
 
-    job: str = Field(min_length=1, max_length=200, description="Id or name of the job. KeepStep replaces a name by the id at submit.")
+    job: str = Field(
+        min_length=1,
+        max_length=200,
+        description="Id or name of the job. KeepStep replaces a name by the id at submit.",
+    )
     output: InputName = Field(description="Name of the output.")
-    storage: str | None = Field(default=None, max_length=4096, description="That job's `checkpoint.storage`. KeepStep fills it in.")
+    storage: str | None = Field(
+        default=None,
+        max_length=4096,
+        description="That job's `checkpoint.storage`. KeepStep fills it in.",
+    )
 
 
 def _source(value: object, info: ValidationInfo) -> object:
@@ -33,15 +43,21 @@ def _source(value: object, info: ValidationInfo) -> object:
         except ValidationError:
             raise make_spec_error(_FORMS) from None
     if not _PLACE.fullmatch(value) or "::" in value:
-        raise make_spec_error(f"{_FORMS}; to use a folder of your own machine, run `keepstep upload FOLDER`")
+        raise make_spec_error(
+            f"{_FORMS}; to use a folder of your own machine, run `keepstep upload FOLDER`"
+        )
     if value.startswith(SCHEME) and not re.fullmatch(UPLOAD_ID, value.removeprefix(SCHEME)):
         raise make_spec_error("is not an upload; `keepstep upload --list` shows them")
     if value.startswith(("http://", "https://")):
         raise make_spec_error(
-            "must not be a web address, because KeepStep cannot list it or notice changes; download it, then `keepstep upload` it"
+            "must not be a web address, because KeepStep cannot list it or notice changes; "
+            "download it, then `keepstep upload` it"
         )
     if has_url_secret(value) and info.context != STORED:
-        raise make_spec_error("must not contain a password, key or signature; put credentials on the nodes, or for S3 into `secrets`")
+        raise make_spec_error(
+            "must not contain a password, key or signature; "
+            "put credentials on the nodes, or for S3 into `secrets`"
+        )
     return value
 
 

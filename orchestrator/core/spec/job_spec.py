@@ -1,7 +1,8 @@
 """The job spec, with its limits and rules. ``errors`` turns violations into messages. PURE.
 
-Invariants: types are strict (no field accepts "2" or true as a number); text is kept exactly as given; this version can run every spec that
-it accepts; a dumped spec validates to an equal one, except for the values of secrets, which are never dumped.
+Invariants: types are strict (no field accepts "2" or true as a number); text is kept exactly as
+given; this version can run every spec that it accepts; a dumped spec validates to an equal one,
+except for the values of secrets, which are never dumped.
 """
 
 from __future__ import annotations
@@ -10,18 +11,43 @@ import re
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import AfterValidator, Field, SecretStr, StringConstraints, ValidationInfo, field_validator, model_validator
+from pydantic import (
+    AfterValidator,
+    Field,
+    SecretStr,
+    StringConstraints,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
 
 from keepstep.accelerators.confinement import confinement_caveat
 from keepstep.command.command_line import add_arguments
 from keepstep.command.translation import BadCommand, parse_launch
 from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.common.validation.secret_detection import find_secrets
-from keepstep.frameworks.registry import BASES, FRAMEWORKS, find_strategy, format_choices, sharing_caveat
+from keepstep.frameworks.registry import (
+    BASES,
+    FRAMEWORKS,
+    find_strategy,
+    format_choices,
+    sharing_caveat,
+)
 from orchestrator.core.spec.experiments import After, Study, Sweep
 from orchestrator.core.spec.inputs import InputLocation, InputName
 from orchestrator.core.spec.runtime import Runtime
-from orchestrator.core.spec.sections import Checkpoint, Hidden, Resources, Restart, Roles, SpecSection, StartFrom, Success, Timeouts, Trial
+from orchestrator.core.spec.sections import (
+    Checkpoint,
+    Hidden,
+    Resources,
+    Restart,
+    Roles,
+    SpecSection,
+    StartFrom,
+    Success,
+    Timeouts,
+    Trial,
+)
 from orchestrator.core.spec.value_types import (
     MAX_TEXT_BYTES,
     NAME_RULE,
@@ -46,12 +72,16 @@ STRATEGIES = [strategy for row in BASES.values() for strategy in row.strategies]
 def _inside_working_dir(path: str) -> str:
     plain = str(PurePosixPath(path))
     if not is_plain_path(plain):
-        raise make_spec_error("must be a file or a folder inside the working directory, such as out/model")
+        raise make_spec_error(
+            "must be a file or a folder inside the working directory, such as out/model"
+        )
     return plain
 
 
 # No dot: NAME.json is the manifest.
-OutputName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]*$", max_length=63)]
+OutputName = Annotated[
+    str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]*$", max_length=63)
+]
 OutputPath = Annotated[str, StringConstraints(max_length=1000), AfterValidator(_inside_working_dir)]
 
 if TYPE_CHECKING:
@@ -62,7 +92,10 @@ else:  # makes the JSON schema list the names
     Strategy = Literal[tuple(strategy.name for strategy in STRATEGIES if strategy.name)]
 
 
-BY_FRAMEWORK = "; ".join(f"{name}: {format_choices([each.name or 'none' for each in row.strategies])}" for name, row in FRAMEWORKS.items())
+BY_FRAMEWORK = "; ".join(
+    f"{name}: {format_choices([each.name or 'none' for each in row.strategies])}"
+    for name, row in FRAMEWORKS.items()
+)
 
 
 class JobSpec(SpecSection):
@@ -72,120 +105,203 @@ class JobSpec(SpecSection):
         default_factory=str,
         min_length=1,
         max_length=200,
-        description="1 to 200 visible characters; no '/', no space at either end, not in the form of a job id. Jobs can share a name."
-        " Default: the name of the script, module or program in `command`.",
+        description=(
+            "1 to 200 visible characters; no '/', no space at either end, "
+            "not in the form of a job id. Jobs can share a name. "
+            "Default: the name of the script, module or program in `command`."
+        ),
     )
     framework: Framework = Field(
         default="plain",
-        description=f"{format_choices(FRAMEWORKS)}. The last two are pytorch. KeepStep preloads it and sets its cluster variables."
-        " Trainers get their callback with every value. If you leave it out, the CLI chooses the one that the script imports.",
+        description=(
+            f"{format_choices(FRAMEWORKS)}. The last two are pytorch. "
+            "KeepStep preloads it and sets its cluster variables. "
+            "Trainers get their callback with every value. "
+            "If you leave it out, the CLI chooses the one that the script imports."
+        ),
     )
     strategy: Strategy | None = Field(
         default=None,
         validate_default=True,
-        description=f"How ranks work together. Default: the framework's first that suits the number of nodes. {BY_FRAMEWORK}."
-        " auto is ddp, except that a job with one rank gets none of torchrun's variables.",
+        description=(
+            "How ranks work together. Default: the framework's first that suits the number of "
+            f"nodes. {BY_FRAMEWORK}. auto is ddp, except that a job with one rank gets none of "
+            "torchrun's variables."
+        ),
     )
     command: Command = Field(
-        description="Program and arguments: a list of 1 to 1000 strings or numbers, the first not empty, no NUL, 128 KiB in all; passed on"
-        " unchanged, without a shell. Or one string, which is split into words. If it has shell syntax, bash runs it."
-        " With PyTorch, KeepStep takes the place of a leading `torchrun`, `accelerate launch` or `deepspeed`.",
+        description=(
+            "Program and arguments: a list of 1 to 1000 strings or numbers, the first not empty, "
+            "no NUL, 128 KiB in all; passed on unchanged, without a shell. "
+            "Or one string, which is split into words. If it has shell syntax, bash runs it. "
+            "With PyTorch, KeepStep takes the place of a leading `torchrun`, "
+            "`accelerate launch` or `deepspeed`."
+        ),
     )
     working_dir: None = Field(
         default=None,
         exclude=True,
-        description="Only in files for the CLI, which uploads the folder as `bundle`. Relative to the job file, or with `-f -` to the"
-        " current folder. Default: the job file's folder, if `command` names a file or module in it; null: upload nothing.",
+        description=(
+            "Only in files for the CLI, which uploads the folder as `bundle`. "
+            "Relative to the job file, or with `-f -` to the current folder. "
+            "Default: the job file's folder, if `command` names a file or module in it; "
+            "null: upload nothing."
+        ),
     )
     bundle: str | None = Field(
         default=None,
         pattern=r"^[0-9a-f]{64}$",
-        description="SHA-256 of an uploaded zip, 64 lower-case hex digits; null: no code is unpacked.",
+        description=(
+            "SHA-256 of an uploaded zip, 64 lower-case hex digits; null: no code is unpacked."
+        ),
     )
     left_out: Hidden[dict[str, Annotated[str, StringConstraints(max_length=2000)]]] = Field(
         default_factory=dict,
         max_length=100,
-        description="Paths of `working_dir` that are not in `bundle`, each with the rule that left it out; at most 100. `keepstep submit` "
-        "fills it in, so that an error about a missing file can name the rule.",
+        description=(
+            "Paths of `working_dir` that are not in `bundle`, "
+            "each with the rule that left it out; at most 100. "
+            "`keepstep submit` fills it in, so that an error about a missing file can name the "
+            "rule."
+        ),
     )
     env: dict[EnvName, EnvValue] = Field(
         default_factory=dict,
         max_length=1000,
-        description="Environment of each rank: at most 1000 names of letters, digits and _, strings or numbers without NUL, 128 KiB in all."
-        " Not the names that KeepStep sets, such as `RANK`, `MASTER_*`, `TORCHELASTIC_*`, `KEEPSTEP_*`, `RAY_*` and `TF_CONFIG`."
-        " In values, `$NAME` and `${NAME}` expand on the node, and `$$` is a dollar sign."
-        " You may set `KEEPSTEP_BACKGROUND_MB`, `KEEPSTEP_CALLBACKS`, `KEEPSTEP_OPTIONAL_PATCHES` and `KEEPSTEP_ARRAY_INDEX`.",
+        description=(
+            "Environment of each rank: at most 1000 names of letters, digits and _, "
+            "strings or numbers without NUL, 128 KiB in all. "
+            "Not the names that KeepStep sets, such as `RANK`, `MASTER_*`, `TORCHELASTIC_*`, "
+            "`KEEPSTEP_*`, `RAY_*` and `TF_CONFIG`. "
+            "In values, `$NAME` and `${NAME}` expand on the node, and `$$` is a dollar sign. "
+            "You may set `KEEPSTEP_BACKGROUND_MB`, `KEEPSTEP_CALLBACKS`, "
+            "`KEEPSTEP_OPTIONAL_PATCHES` and `KEEPSTEP_ARRAY_INDEX`."
+        ),
     )
     secrets: dict[EnvName, Secret] = Field(
         default_factory=dict,
         max_length=64,
-        description="Environment of each rank that is stored encrypted and never shown: at most 64 names as in `env`, none of them in "
-        "both; string values of at least one character, without NUL, 16 KiB in all. A job shows null for each value.",
+        description=(
+            "Environment of each rank that is stored encrypted and never shown: "
+            "at most 64 names as in `env`, none of them in both; "
+            "string values of at least one character, without NUL, 16 KiB in all. "
+            "A job shows null for each value."
+        ),
     )
-    runtime: Runtime | None = Field(default=None, description="Python and packages of the ranks; null: the node's own.")
+    runtime: Runtime | None = Field(
+        default=None, description="Python and packages of the ranks; null: the node's own."
+    )
     inputs: dict[InputName, InputLocation] = Field(
         default_factory=dict,
         max_length=64,
-        description="Data to read under `inputs/NAME`: at most 64 names of up to 100 letters, digits and . _ -, each with an absolute path,"
-        " a URL such as `s3://bucket/folder`, what `keepstep upload` printed, or `{job: id or name, output: name}`.",
+        description=(
+            "Data to read under `inputs/NAME`: at most 64 names of up to 100 letters, "
+            "digits and . _ -, each with an absolute path, a URL such as `s3://bucket/folder`, "
+            "what `keepstep upload` printed, or `{job: id or name, output: name}`."
+        ),
     )
     start_from: StartFrom | None = Field(
         default=None,
-        description="A checkpoint to start from: {job: id or name, step: number} or {path: file or folder}; null: start from scratch.",
+        description=(
+            "A checkpoint to start from: {job: id or name, step: number} or {path: "
+            "file or folder}; null: start from scratch."
+        ),
     )
     roles: Roles | None = Field(
         default=None,
-        description="{chief: 1, worker: 1 to 1000, ps: 1 to 1000}, spread evenly over the nodes. Only for strategy parameter_server."
-        " It sets `processes_per_node`.",
+        description=(
+            "{chief: 1, worker: 1 to 1000, ps: 1 to 1000}, spread evenly over the nodes. "
+            "Only for strategy parameter_server. It sets `processes_per_node`."
+        ),
     )
     resources: Resources = Field(
-        default_factory=Resources, validate_default=True, description="Nodes, processes, GPUs, CPU cores and memory."
+        default_factory=Resources,
+        validate_default=True,
+        description="Nodes, processes, GPUs, CPU cores and memory.",
     )
-    checkpoint: Checkpoint = Field(default_factory=Checkpoint, description="Snapshots and checkpoints.")
-    restart: Restart = Field(default_factory=Restart, description="Restart budgets, and the arguments with which a script resumes.")
+    checkpoint: Checkpoint = Field(
+        default_factory=Checkpoint, description="Snapshots and checkpoints."
+    )
+    restart: Restart = Field(
+        default_factory=Restart,
+        description="Restart budgets, and the arguments with which a script resumes.",
+    )
     timeouts: Timeouts = Field(default_factory=Timeouts, description="Time limits.")
-    success: Success = Field(default_factory=Success, description="Conditions for success, besides exit code 0 of every rank.")
+    success: Success = Field(
+        default_factory=Success,
+        description="Conditions for success, besides exit code 0 of every rank.",
+    )
     outputs: dict[OutputName, OutputPath] = Field(
         default_factory=dict,
         max_length=100,
-        description="Results that are stored before the job succeeds, such as {model: out/model}: at most 100 names of 1 to 63 letters,"
-        " digits, _ and -, each with a file or folder inside the working directory. A missing one is the error `Incomplete`.",
+        description=(
+            "Results that are stored before the job succeeds, such as {model: out/model}: "
+            "at most 100 names of 1 to 63 letters, digits, _ and -, "
+            "each with a file or folder inside the working directory. "
+            "A missing one is the error `Incomplete`."
+        ),
     )
     trial: Hidden[Trial | None] = Field(
-        default=None, description="{steps, ...}: run only the first steps, for a study; null: run the whole job."
+        default=None,
+        description="{steps, ...}: run only the first steps, for a study; null: run the whole job.",
     )
     after: tuple[After, ...] = Field(
         default=(),
         strict=False,
         max_length=64,
-        description="At most 64 jobs that must end first, each {job: id or name, state: succeeded, failed or ended}. `inputs` may name"
-        " their outputs.",
+        description=(
+            "At most 64 jobs that must end first, each {job: id or name, state: succeeded, "
+            "failed or ended}. `inputs` may name their outputs."
+        ),
     )
-    sweep: Sweep | None = Field(default=None, description="{parameters, ...}: run many jobs that differ in variables; null: one job.")
-    study: Hidden[Study | None] = Field(default=None, description="{kind, ...}: run trials instead of the job; null: run the job.")
+    sweep: Sweep | None = Field(
+        default=None,
+        description="{parameters, ...}: run many jobs that differ in variables; null: one job.",
+    )
+    study: Hidden[Study | None] = Field(
+        default=None, description="{kind, ...}: run trials instead of the job; null: run the job."
+    )
     max_cost: float | None = Field(
         default=None,
         gt=0,
         le=1e12,
-        description="KeepStep suspends the job, or the whole sweep, at this cost in the server's currency; above 0, up to 10^12; null: no"
-        " limit. `keepstep set` changes the limit later.",
+        description=(
+            "KeepStep suspends the job, or the whole sweep, "
+            "at this cost in the server's currency; above 0, up to 10^12; null: no limit. "
+            "`keepstep set` changes the limit later."
+        ),
     )
     project: ProjectName | None = Field(
-        default=None, description=f"The project that owns the job: {NAME_RULE}; null: your only project, or else `default`."
+        default=None,
+        description=(
+            f"The project that owns the job: {NAME_RULE}; "
+            "null: your only project, or else `default`."
+        ),
     )
     priority: int = Field(
-        default=50, ge=0, le=100, description="0 to 100. Inside its project, a higher one starts first, and preempts lower ones."
+        default=50,
+        ge=0,
+        le=100,
+        description=(
+            "0 to 100. Inside its project, a higher one starts first, and preempts lower ones."
+        ),
     )
     preemptible: bool | Literal["auto"] = Field(
         default="auto",
-        description='Whether KeepStep may stop the job for another one, and continue it later: true, false, or "auto": true once the script'
-        " has called `run.restore` and has a checkpoint. Only such a job may borrow GPUs.",
+        description=(
+            "Whether KeepStep may stop the job for another one, and continue it later: true, "
+            'false, or "auto": true once the script has called `run.restore` and has a '
+            "checkpoint. Only such a job may borrow GPUs."
+        ),
     )
     labels: dict[LabelName, LabelValue] = Field(
         default_factory=dict,
         max_length=64,
-        description="At most 64; names of 1 to 63 letters, digits and . _ / -, values of up to 200 visible characters. For"
-        " `keepstep ls --label` and usage reports.",
+        description=(
+            "At most 64; names of 1 to 63 letters, digits and . "
+            "_ / -, values of up to 200 visible characters. "
+            "For `keepstep ls --label` and usage reports."
+        ),
     )
 
     @field_validator("name")
@@ -194,9 +310,14 @@ class JobSpec(SpecSection):
         if value != value.strip():
             raise make_spec_error("must not be empty, or start or end with a space")
         if "/" in value or value in (".", ".."):
-            raise make_spec_error("must not contain '/' or be '.' or '..', because the name becomes part of URLs; use '-'")
+            raise make_spec_error(
+                "must not contain '/' or be '.' or '..', because the name becomes part of URLs; "
+                "use '-'"
+            )
         if JOB_ID.fullmatch(value):
-            raise make_spec_error("must not look like a job id (job- and 12 letters or digits); choose another name")
+            raise make_spec_error(
+                "must not look like a job id (job- and 12 letters or digits); choose another name"
+            )
         return value
 
     @field_validator("strategy")
@@ -218,10 +339,15 @@ class JobSpec(SpecSection):
         if not value[0]:
             raise make_spec_error("the first string names the program and must not be empty")
         if any("\0" in argument for argument in value):
-            raise make_spec_error("must not contain NUL (\\u0000): Linux cannot pass it to a process")
+            raise make_spec_error(
+                "must not contain NUL (\\u0000): Linux cannot pass it to a process"
+            )
         size = sum(len(argument.encode()) + 1 for argument in value)
         if size > MAX_TEXT_BYTES:
-            raise make_spec_error(f"has {size} bytes; at most {MAX_TEXT_BYTES} are possible, put long text into a file")
+            raise make_spec_error(
+                f"has {size} bytes; at most {MAX_TEXT_BYTES} are possible, "
+                "put long text into a file"
+            )
         return value
 
     @field_validator("working_dir", mode="before")
@@ -229,7 +355,8 @@ class JobSpec(SpecSection):
     def _working_dir_is_for_the_client(cls, value: object) -> None:
         if value is not None:
             raise make_spec_error(
-                "needs `keepstep submit`, which uploads the folder, or the code as in `curl -F spec=@job.yaml -F code=@code.zip`"
+                "needs `keepstep submit`, which uploads the folder, "
+                "or the code as in `curl -F spec=@job.yaml -F code=@code.zip`"
             )
 
     @field_validator("env")
@@ -240,16 +367,27 @@ class JobSpec(SpecSection):
         size = sum(len(name) + len(text.encode()) + 2 for name, text in value.items())
         # The upgrade from 0.2 doubles each dollar sign.
         if size > MAX_TEXT_BYTES and info.context != STORED:
-            raise make_spec_error(f"has {size} bytes; at most {MAX_TEXT_BYTES} are possible, put long text into a file")
+            raise make_spec_error(
+                f"has {size} bytes; at most {MAX_TEXT_BYTES} are possible, "
+                "put long text into a file"
+            )
         return value
 
     @field_validator("secrets")
     @classmethod
-    def _secrets_are_few_and_their_own(cls, value: dict[str, SecretStr | None], info: ValidationInfo) -> dict[str, SecretStr | None]:
+    def _secrets_are_few_and_their_own(
+        cls, value: dict[str, SecretStr | None], info: ValidationInfo
+    ) -> dict[str, SecretStr | None]:
         both = sorted(value.keys() & info.data.get("env", {}).keys())
         if both:
-            raise make_spec_error(f"{', '.join(both)[:200]}: also in env; remove it from one of the two")
-        size = sum(len(name) + len(text.get_secret_value().encode()) + 2 for name, text in value.items() if text is not None)
+            raise make_spec_error(
+                f"{', '.join(both)[:200]}: also in env; remove it from one of the two"
+            )
+        size = sum(
+            len(name) + len(text.get_secret_value().encode()) + 2
+            for name, text in value.items()
+            if text is not None
+        )
         if size > MAX_SECRETS_BYTES:
             raise make_spec_error(f"have {size} bytes; at most {MAX_SECRETS_BYTES} are possible")
         return value
@@ -262,23 +400,34 @@ class JobSpec(SpecSection):
         ranks = len(info.data["roles"].by_rank)
         per_node, rest = divmod(ranks, value.nodes)
         if rest or per_node > 64:
-            text = f"roles has {ranks} ranks, and each of {value.nodes} nodes needs the same number, 1 to 64; change nodes or roles"
+            text = (
+                f"roles has {ranks} ranks, and each of {value.nodes} nodes needs the same number, "
+                "1 to 64; change nodes or roles"
+            )
             raise make_spec_error(text, "resources.nodes")
         if value.processes_per_node not in (1, per_node):
             raise make_spec_error(
-                f"roles has {ranks} ranks, {per_node} per node; set it to that, or leave it out", "resources.processes_per_node"
+                f"roles has {ranks} ranks, {per_node} per node; set it to that, or leave it out",
+                "resources.processes_per_node",
             )
         if value.min_nodes not in (None, value.nodes):
-            raise make_spec_error("a job with roles cannot shrink; leave it out", "resources.min_nodes")
+            raise make_spec_error(
+                "a job with roles cannot shrink; leave it out", "resources.min_nodes"
+            )
         return value.model_copy(update={"processes_per_node": per_node})
 
     @model_validator(mode="after")
     def _roles_fit_the_strategy(self) -> JobSpec:
         names = [str(strategy.name) for strategy in STRATEGIES if strategy.has_roles]
         if self.roles is None and self.strategy in names:
-            raise make_spec_error(f"is required for {self.strategy}; for example, use {{chief: 1, worker: 2, ps: 1}}", "roles")
+            raise make_spec_error(
+                f"is required for {self.strategy}; for example, use {{chief: 1, worker: 2, ps: 1}}",
+                "roles",
+            )
         if self.roles is not None and self.strategy not in names:
-            raise make_spec_error(f"works only with strategy {format_choices(names)}; remove it", "roles")
+            raise make_spec_error(
+                f"works only with strategy {format_choices(names)}; remove it", "roles"
+            )
         return self
 
     @model_validator(mode="after")
@@ -286,22 +435,40 @@ class JobSpec(SpecSection):
         r = self.resources
         if self.one_process and not self.needs_strategy:
             if r.nodes != 1:
-                raise make_spec_error(f"{self.strategy} runs on one node, not {r.nodes}; set it to 1", "resources.nodes")
+                raise make_spec_error(
+                    f"{self.strategy} runs on one node, not {r.nodes}; set it to 1",
+                    "resources.nodes",
+                )
             if r.processes_per_node != 1:
-                text = f"{self.strategy} has one process for all devices, not {r.processes_per_node}; set it to 1 and use devices_per_node"
+                text = (
+                    f"{self.strategy} has one process for all devices, "
+                    f"not {r.processes_per_node}; set it to 1 and use devices_per_node"
+                )
                 raise make_spec_error(text, "resources.processes_per_node")
             if r.devices_per_node and 0 < r.gpus_per_node < r.devices_per_node:
-                raise make_spec_error(f"{r.devices_per_node} is more than gpus_per_node = {r.gpus_per_node}", "resources.devices_per_node")
+                raise make_spec_error(
+                    f"{r.devices_per_node} is more than gpus_per_node = {r.gpus_per_node}",
+                    "resources.devices_per_node",
+                )
         elif r.devices_per_node is not None:
-            names = format_choices([str(strategy.name) for strategy in STRATEGIES if strategy.one_process])
-            raise make_spec_error(f"works only with strategy {names}; use processes_per_node", "resources.devices_per_node")
+            names = format_choices(
+                [str(strategy.name) for strategy in STRATEGIES if strategy.one_process]
+            )
+            raise make_spec_error(
+                f"works only with strategy {names}; use processes_per_node",
+                "resources.devices_per_node",
+            )
         return self
 
     @model_validator(mode="after")
     def _the_command_fits_the_resources(self, info: ValidationInfo) -> JobSpec:
         try:
             if info.context != STORED and (launch := parse_launch(self.framework, self.command)):
-                ranks = None if "processes_per_node" in self.resources.left_open else self.resources.processes_per_node
+                ranks = (
+                    None
+                    if "processes_per_node" in self.resources.left_open
+                    else self.resources.processes_per_node
+                )
                 launch.check(self.resources.nodes, ranks, self.resources.gpus_per_node)
         except BadCommand as error:
             raise make_spec_error(str(error)[:500], "command") from None
@@ -313,7 +480,10 @@ class JobSpec(SpecSection):
         if resume is None:
             return self
         if resume.when.startswith("/") and self.runtime and self.runtime.image:
-            raise make_spec_error("cannot be absolute with runtime.image; save inside the working directory", "restart.resume.when")
+            raise make_spec_error(
+                "cannot be absolute with runtime.image; save inside the working directory",
+                "restart.resume.when",
+            )
         try:
             add_arguments(self.command, resume.args)
         except ValueError as error:
@@ -324,52 +494,88 @@ class JobSpec(SpecSection):
     def _the_runtime_has_its_files(self) -> JobSpec:
         for name in ("requirements", "project") if self.runtime and self.bundle is None else ():
             if getattr(self.runtime, name) is not None:
-                raise make_spec_error("names a path in the job's code, but the job has none; add `working_dir: .`", f"runtime.{name}")
+                raise make_spec_error(
+                    "names a path in the job's code, but the job has none; add `working_dir: .`",
+                    f"runtime.{name}",
+                )
         return self
 
     @model_validator(mode="after")
     def _outputs_are_no_inputs(self) -> JobSpec:
         for name, path in self.outputs.items():
-            if any(path == "inputs" or f"{path}/".startswith(f"inputs/{given}/") for given in self.inputs):
+            if any(
+                path == "inputs" or f"{path}/".startswith(f"inputs/{given}/")
+                for given in self.inputs
+            ):
                 raise make_spec_error(
-                    f"{path} belongs to an input, which is read-only; use another path, such as out/{name}", f"outputs.{name}"
+                    f"{path} belongs to an input, which is read-only; "
+                    f"use another path, such as out/{name}",
+                    f"outputs.{name}",
                 )
         return self
 
     @model_validator(mode="after")
     def _a_trial_can_succeed(self, info: ValidationInfo) -> JobSpec:
-        if self.trial and self.start_from is None and (self.success.steps or 0) > self.trial.steps and info.context != STORED:
+        if (
+            self.trial
+            and self.start_from is None
+            and (self.success.steps or 0) > self.trial.steps
+            and info.context != STORED
+        ):
             raise make_spec_error(
-                f"{self.success.steps} is more than trial.steps = {self.trial.steps}; lower it or leave it out", "success.steps"
+                f"{self.success.steps} is more than trial.steps = {self.trial.steps}; "
+                "lower it or leave it out",
+                "success.steps",
             )
         return self
 
     @model_validator(mode="after")
     def _the_set_can_run(self) -> JobSpec:
         if self.study and (self.sweep or self.trial):
-            raise make_spec_error("a study runs trials of one job; remove it", "sweep" if self.sweep else "trial")
+            raise make_spec_error(
+                "a study runs trials of one job; remove it", "sweep" if self.sweep else "trial"
+            )
         if self.sweep is None:
             return self
         both = sorted(self.sweep.parameters.keys() & self.secrets.keys())
         if both:
-            raise make_spec_error(f"{', '.join(both)[:200]}: also in secrets; remove it from one of the two", "sweep.parameters")
+            raise make_spec_error(
+                f"{', '.join(both)[:200]}: also in secrets; remove it from one of the two",
+                "sweep.parameters",
+            )
         halving = self.sweep.halving
         if halving and self.success.steps is None:
-            raise make_spec_error("is required for halving; set it to the step at which the script ends", "success.steps")
+            raise make_spec_error(
+                "is required for halving; set it to the step at which the script ends",
+                "success.steps",
+            )
         if halving and halving.min_steps >= (self.success.steps or 0):
-            raise make_spec_error(f"must be below success.steps = {self.success.steps}; try a ninth of that", "sweep.halving.min_steps")
+            raise make_spec_error(
+                f"must be below success.steps = {self.success.steps}; try a ninth of that",
+                "sweep.halving.min_steps",
+            )
         return self
 
     @property
     def caveat(self) -> str:
-        """A limit of the strategy or the resources that the submitter should know; empty if there is none."""
-        sharing = sharing_caveat(self.framework, self.resources.processes_per_node, self.resources.gpus_per_node)
-        of_ranks = find_strategy(self.framework, self.strategy).caveat or sharing or self._idle_caveat
-        return ". ".join(filter(None, (of_ranks, confinement_caveat(self.env, self.resources.gpus_per_node))))
+        """A limit of the strategy or the resources that the submitter should know; empty if there
+        is none.
+        """
+        sharing = sharing_caveat(
+            self.framework, self.resources.processes_per_node, self.resources.gpus_per_node
+        )
+        of_ranks = (
+            find_strategy(self.framework, self.strategy).caveat or sharing or self._idle_caveat
+        )
+        return ". ".join(
+            filter(None, (of_ranks, confinement_caveat(self.env, self.resources.gpus_per_node)))
+        )
 
     @property
     def has_gpus_without_rank(self) -> bool:
-        """Whether the strategy wants a rank for each GPU, but the job has fewer. Only a measurement shows that they are idle."""
+        """Whether the strategy wants a rank for each GPU, but the job has fewer. Only a measurement
+        shows that they are idle.
+        """
         wants_more = find_strategy(self.framework, self.strategy).rank_per_gpu
         return wants_more and self.resources.processes_per_node < self.resources.gpus_per_node
 
@@ -380,24 +586,33 @@ class JobSpec(SpecSection):
         ranks = self.resources.processes_per_node
         gpus = self.resources.gpus_per_node
         return (
-            f"resources.processes_per_node = {ranks} is less than gpus_per_node = {gpus}, so you may pay for idle GPUs. "
+            f"resources.processes_per_node = {ranks} is less than gpus_per_node = {gpus}, "
+            "so you may pay for idle GPUs. "
             "Make them equal, unless your command uses the other GPUs itself"
         )
 
     @property
     def needs_strategy(self) -> bool:
         """Whether the spec names no strategy, and the framework's first cannot use its nodes."""
-        return "strategy" not in self.model_fields_set and self.one_process and self.resources.nodes > 1
+        return (
+            "strategy" not in self.model_fields_set
+            and self.one_process
+            and self.resources.nodes > 1
+        )
 
     @property
     def one_process(self) -> bool:
         """Whether one process uses all devices."""
-        return any(strategy.one_process for strategy in STRATEGIES if strategy.name == self.strategy)
+        return any(
+            strategy.one_process for strategy in STRATEGIES if strategy.name == self.strategy
+        )
 
 
 def split_secret_values(spec: JobSpec) -> tuple[JobSpec, dict[str, str]]:
     """Return the spec with null for each secret, and the secret values by name."""
-    values = {name: value.get_secret_value() for name, value in spec.secrets.items() if value is not None}
+    values = {
+        name: value.get_secret_value() for name, value in spec.secrets.items() if value is not None
+    }
     return spec.model_copy(update={"secrets": dict.fromkeys(spec.secrets)}), values
 
 
@@ -407,7 +622,9 @@ def dump_spec(spec: JobSpec) -> dict[str, Any]:
 
 
 def dump_redacted_spec(spec: JobSpec) -> dict[str, Any]:
-    """Return ``dump_spec`` for people, with null for ``find_secrets`` variables too, since output ends up in tickets and chats."""
+    """Return ``dump_spec`` for people, with null for ``find_secrets`` variables too, since output
+    ends up in tickets and chats.
+    """
     whole = dump_spec(spec)
     for each in (whole, *(whole["study"]["others"] if spec.study else ())):
         each["env"] = each["env"] | dict.fromkeys(find_secrets(each["env"]))

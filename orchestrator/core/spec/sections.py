@@ -1,4 +1,7 @@
-"""The sections of the job spec, with their limits. Rules that span sections are in ``spec``. PURE."""
+"""The sections of the job spec, with their limits.
+
+Rules that span sections are in ``spec``. PURE.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,14 @@ import re
 from pathlib import PurePosixPath
 from typing import Annotated, Literal, TypeVar
 
-from pydantic import BaseModel, ConfigDict, Field, StringConstraints, ValidationInfo, field_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    StringConstraints,
+    ValidationInfo,
+    field_validator,
+)
 from pydantic.fields import FieldInfo
 from pydantic.json_schema import SkipJsonSchema
 
@@ -33,8 +43,9 @@ DEFAULT_MEMORY_GB = 2.0
 # constant that a client would then send.
 FOLLOW_GPUS = ("processes_per_node", "cpus_per_node", "memory_gb")
 NO_PASSWORD = (
-    "must not contain a password, key or signature, because every checkpoint shows it; put credentials into a file on the server and the "
-    "nodes, such as ~/.aws/credentials or ~/.config/fsspec/conf.json"
+    "must not contain a password, key or signature, because every checkpoint shows it; "
+    "put credentials into a file on the server and the nodes, "
+    "such as ~/.aws/credentials or ~/.config/fsspec/conf.json"
 )
 
 T = TypeVar("T")
@@ -47,7 +58,9 @@ GpuName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9 ._-]
 class SpecSection(BaseModel):
     """A part of the spec: strict, immutable, and without unknown fields."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False, hide_input_in_errors=True)
+    model_config = ConfigDict(
+        extra="forbid", frozen=True, strict=True, allow_inf_nan=False, hide_input_in_errors=True
+    )
 
 
 def public_fields(model: type[BaseModel]) -> dict[str, FieldInfo]:
@@ -58,61 +71,97 @@ def public_fields(model: type[BaseModel]) -> dict[str, FieldInfo]:
 class Resources(SpecSection):
     """What the job reserves on its nodes. It gets all of it or does not start."""
 
-    nodes: int = Field(default=1, ge=1, le=MAX_NODES, description=f"Number of different nodes, 1 to {MAX_NODES}.")
+    nodes: int = Field(
+        default=1, ge=1, le=MAX_NODES, description=f"Number of different nodes, 1 to {MAX_NODES}."
+    )
     min_nodes: int | None = Field(
         default=None,
         ge=1,
         le=MAX_NODES,
-        description="Fewest nodes to start or continue with if no more are free, up to `nodes`; null: `nodes`. The script must call"
-        " `run.restore(..., elastic=True)`.",
+        description=(
+            "Fewest nodes to start or continue with if no more are free, up to `nodes`; "
+            "null: `nodes`. The script must call `run.restore(..., elastic=True)`."
+        ),
     )
     spare_nodes: int = Field(
-        default=0, ge=0, le=100, description="Extra nodes kept warm as a replacement, as soon as they are free; 0 to 100."
+        default=0,
+        ge=0,
+        le=100,
+        description="Extra nodes kept warm as a replacement, as soon as they are free; 0 to 100.",
     )
     processes_per_node: int = Field(
         default_factory=lambda: 1,
         ge=1,
         le=64,
-        description=f"Ranks on each node, 1 to 64; nodes x processes_per_node is at most {MAX_WORLD_SIZE}. Default: what a leading"
-        " `torchrun` asks for, else one per GPU for a Python command with PyTorch, else 1.",
+        description=(
+            "Ranks on each node, 1 to 64; nodes x processes_per_node is at most "
+            f"{MAX_WORLD_SIZE}. Default: what a leading `torchrun` asks for, "
+            "else one per GPU for a Python command with PyTorch, else 1."
+        ),
     )
-    gpus_per_node: int = Field(default=0, ge=0, le=64, description="GPUs on each node, 0 to 64. Ranks see only these GPUs.")
+    gpus_per_node: int = Field(
+        default=0, ge=0, le=64, description="GPUs on each node, 0 to 64. Ranks see only these GPUs."
+    )
     gpu_type: tuple[GpuName, ...] = Field(
         default=(),
         strict=False,
         max_length=16,
-        description="A name such as H100, or a list of up to 16; letters, digits, spaces and . _ -, in any case. Empty: any type. All nodes"
-        " of the job have the same type, unless you list several.",
+        description=(
+            "A name such as H100, or a list of up to 16; letters, digits, spaces and . "
+            "_ -, in any case. Empty: any type. "
+            "All nodes of the job have the same type, unless you list several."
+        ),
     )
     cpus_per_node: float = Field(
         default_factory=lambda: DEFAULT_CPUS,
         gt=0,
         le=MAX_CPUS,
-        description=f"CPU cores on each node, above 0, up to {MAX_CPUS}. Default: the GPUs' share of the node, or 1 without GPUs.",
+        description=(
+            f"CPU cores on each node, above 0, up to {MAX_CPUS}. "
+            "Default: the GPUs' share of the node, or 1 without GPUs."
+        ),
     )
     memory_gb: float = Field(
         default_factory=lambda: DEFAULT_MEMORY_GB,
         gt=0,
         le=65536,
-        description="Host memory on each node in GiB (2^30 bytes), above 0, up to 65536. It is reserved. If the job's project has a Unix "
-        "user, it is also a limit, and snapshots count toward it. Default: the GPUs' share of the node, or 2 without GPUs.",
+        description=(
+            "Host memory on each node in GiB (2^30 bytes), above 0, up to 65536. It is reserved. "
+            "If the job's project has a Unix user, it is also a limit, "
+            "and snapshots count toward it. "
+            "Default: the GPUs' share of the node, or 2 without GPUs."
+        ),
     )
     devices_per_node: int | None = Field(
         default=None,
         ge=1,
         le=64,
-        description="Replicas of `mirrored` in its one process, 1 to 64; null: gpus_per_node, else 1. Without GPUs, they share the CPU.",
+        description=(
+            "Replicas of `mirrored` in its one process, 1 to 64; null: gpus_per_node, else 1. "
+            "Without GPUs, they share the CPU."
+        ),
     )
     node_labels: dict[LabelName, LabelValue] = Field(
         default_factory=dict,
         max_length=16,
-        description="Labels that each node must have, such as {pool: spot}: at most 16, with names and values as in `labels`.",
+        description=(
+            "Labels that each node must have, such as {pool: spot}: at most 16, "
+            "with names and values as in `labels`."
+        ),
     )
     same_label: LabelName | None = Field(
-        default=None, description="Name of a node label, such as rack, that must have the same value on all nodes of the job; null: none."
+        default=None,
+        description=(
+            "Name of a node label, such as rack, that must have the same value on all nodes of "
+            "the job; null: none."
+        ),
     )
 
-    @field_validator("gpu_type", mode="before", json_schema_input_type=GpuName | Annotated[list[GpuName], Field(max_length=16)] | None)
+    @field_validator(
+        "gpu_type",
+        mode="before",
+        json_schema_input_type=GpuName | Annotated[list[GpuName], Field(max_length=16)] | None,
+    )
     @classmethod
     def _one_or_several(cls, value: object) -> object:
         return () if value is None else value if isinstance(value, list | tuple) else (value,)
@@ -121,7 +170,9 @@ class Resources(SpecSection):
     @classmethod
     def _type_needs_gpus(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         if value and info.data.get("gpus_per_node") == 0:
-            raise make_spec_error("is set, but gpus_per_node is 0; ask for at least 1 GPU, or leave gpu_type out")
+            raise make_spec_error(
+                "is set, but gpus_per_node is 0; ask for at least 1 GPU, or leave gpu_type out"
+            )
         return value
 
     @field_validator("min_nodes")
@@ -129,7 +180,9 @@ class Resources(SpecSection):
     def _min_nodes_within_nodes(cls, value: int | None, info: ValidationInfo) -> int | None:
         nodes = info.data.get("nodes")
         if value is not None and nodes is not None and value > nodes:
-            raise make_spec_error(f"{value} is more than nodes = {nodes}; lower min_nodes or raise nodes")
+            raise make_spec_error(
+                f"{value} is more than nodes = {nodes}; lower min_nodes or raise nodes"
+            )
         return value
 
     @field_validator("processes_per_node")
@@ -138,7 +191,9 @@ class Resources(SpecSection):
         nodes = info.data.get("nodes")
         if nodes is not None and nodes * value > MAX_WORLD_SIZE:
             ranks = f"{nodes} nodes x {value} processes are {nodes * value} ranks"
-            raise make_spec_error(f"{ranks}; the limit is {MAX_WORLD_SIZE}; lower nodes or processes_per_node")
+            raise make_spec_error(
+                f"{ranks}; the limit is {MAX_WORLD_SIZE}; lower nodes or processes_per_node"
+            )
         return value
 
     @property
@@ -156,7 +211,12 @@ class Roles(SpecSection):
 
     chief: int = Field(default=1, ge=1, le=1, description="Runs the training loop; exactly 1.")
     worker: int = Field(ge=1, le=1000, description="Ranks that compute gradients, 1 to 1000.")
-    ps: int = Field(default=1, ge=1, le=1000, description="Parameter servers, which hold the variables; 1 to 1000.")
+    ps: int = Field(
+        default=1,
+        ge=1,
+        le=1000,
+        description="Parameter servers, which hold the variables; 1 to 1000.",
+    )
 
     @property
     def by_rank(self) -> tuple[str, ...]:
@@ -168,22 +228,35 @@ class Checkpoint(SpecSection):
         default=None,
         min_length=1,
         max_length=1000,
-        description="Absolute path or URL (s3://, gs://) that will contain the job's folder, 1 to 1000 characters; null: the server's."
-        " Without passwords, keys or signatures.",
+        description=(
+            "Absolute path or URL (s3://, gs://) that will contain the job's folder, "
+            "1 to 1000 characters; null: the server's. Without passwords, keys or signatures."
+        ),
     )
     every_steps: Annotated[int, Field(ge=1, le=10**9)] | Literal["auto"] | None = Field(
         default=100,
-        description='Steps between two checkpoints, 1 to 10^9, or "auto": as `every_seconds: auto`; null: not by steps. '
-        "If `every_seconds` is null too, the job may train without room for a snapshot.",
+        description=(
+            'Steps between two checkpoints, 1 to 10^9, or "auto": as `every_seconds: auto`; null: '
+            "not by steps. If `every_seconds` is null too, the job may train without room for a "
+            "snapshot."
+        ),
     )
     every_seconds: Annotated[AnyNumber, Field(gt=0, le=604800)] | Literal["auto"] | None = Field(
         default=None,
-        description='Seconds between two checkpoints, above 0, up to 604800, or "auto": computed from the time of a write and the failure '
-        "rate of the job (Young/Daly); null: not by time.",
+        description=(
+            'Seconds between two checkpoints, above 0, up to 604800, or "auto": computed from the '
+            "time of a write and the failure rate of the job (Young/Daly); null: not by time."
+        ),
     )
-    keep_last: int = Field(default=3, ge=2, le=1000, description="Newest checkpoints to keep, 2 to 1000. Up to 4 older ones stay too.")
+    keep_last: int = Field(
+        default=3,
+        ge=2,
+        le=1000,
+        description="Newest checkpoints to keep, 2 to 1000. Up to 4 older ones stay too.",
+    )
     snapshot_every_steps: Annotated[int, Field(ge=1, le=10**9)] | Literal["auto"] = Field(
-        default="auto", description='Steps between two snapshots in host memory, 1 to 10^9, or "auto".'
+        default="auto",
+        description='Steps between two snapshots in host memory, 1 to 10^9, or "auto".',
     )
 
     _storage_is_visible = field_validator("storage", mode="before")(refuse_invisible)
@@ -194,7 +267,10 @@ class Checkpoint(SpecSection):
         if value is None:
             return None
         if not re.match(r"/|(file|local):///|(?!file:|local:)[a-z][a-z0-9+.-]*://.", value):
-            raise make_spec_error("must be an absolute path or a URL such as s3://bucket/folder; nodes have no common working directory")
+            raise make_spec_error(
+                "must be an absolute path or a URL such as s3://bucket/folder; "
+                "nodes have no common working directory"
+            )
         if has_url_secret(value) and info.context != STORED:
             raise make_spec_error(NO_PASSWORD)
         return value
@@ -206,15 +282,22 @@ class Resume(SpecSection):
     when: str = Field(
         min_length=1,
         max_length=1000,
-        description="The files or folders that your script saves, such as `out/epoch_*`; 1 to 1000 characters, with `*`, `?`, `[]` and"
-        " `**`. The path is inside the working directory, absolute, or begins with `$KEEPSTEP_CHECKPOINT_DIR/`.",
+        description=(
+            "The files or folders that your script saves, such as `out/epoch_*`; "
+            "1 to 1000 characters, with `*`, `?`, `[]` and `**`. "
+            "The path is inside the working directory, absolute, "
+            "or begins with `$KEEPSTEP_CHECKPOINT_DIR/`."
+        ),
     )
     args: tuple[Argument, ...] = Field(
         default=(),
         strict=False,
         max_length=20,
-        description="Added to `command` if such a checkpoint exists: at most 20 strings of up to 200 characters. `{newest}` stands for"
-        " the path of the newest whole one.",
+        description=(
+            "Added to `command` if such a checkpoint exists: "
+            "at most 20 strings of up to 200 characters. "
+            "`{newest}` stands for the path of the newest whole one."
+        ),
     )
 
     _when_is_visible = field_validator("when", mode="before")(refuse_invisible)
@@ -225,53 +308,84 @@ class Resume(SpecSection):
         pattern = value.removeprefix(SAVED_PREFIX)
         path = PurePosixPath(pattern)
         if any("**" in part and part != "**" for part in path.parts):
-            raise make_spec_error("can have ** only between slashes, as in logs/**/last.ckpt; use * inside a name")
+            raise make_spec_error(
+                "can have ** only between slashes, as in logs/**/last.ckpt; use * inside a name"
+            )
         if path.name in ("", "**") or ".." in path.parts or re.search(r"^~|\$|://", pattern):
             raise make_spec_error(
-                "must name files or folders, such as out/epoch_*; it cannot be a URL, end in **, or contain ~, .. or variables"
+                "must name files or folders, such as out/epoch_*; "
+                "it cannot be a URL, end in **, or contain ~, .. or variables"
             )
         return value
 
 
 class Restart(SpecSection):
-    """Restart budgets within a sliding window, counted over all attempts, and how a script resumes by itself."""
+    """Restart budgets within a sliding window, counted over all attempts, and how a script resumes
+    by itself.
+    """
 
     max_user_errors: Annotated[int, Field(ge=0, le=1000)] | Literal["auto"] = Field(
         default="auto",
-        description="Restarts after errors in your program, 0 to 1000. auto: one more try whenever the job has made a new step since its"
-        " last error, and can resume.",
+        description=(
+            "Restarts after errors in your program, 0 to 1000. "
+            "auto: one more try whenever the job has made a new step since its last error, "
+            "and can resume."
+        ),
     )
     max_infrastructure: int = Field(
         default=20,
         ge=0,
         le=10000,
-        description="Restarts without a new step after signals, lost nodes and similar failures, 0 to 10000. After that, the job frees its"
-        " nodes, and pauses before each try.",
+        description=(
+            "Restarts without a new step after signals, lost nodes and similar failures, "
+            "0 to 10000. After that, the job frees its nodes, and pauses before each try."
+        ),
     )
     stop_on_nan: bool = Field(
-        default=False, description="True: a metric that is NaN or infinite in 3 reports in a row counts like NaN weights."
+        default=False,
+        description=(
+            "True: a metric that is NaN or infinite in 3 reports in a row counts like NaN weights."
+        ),
     )
     divergence: Literal["auto", "roll_back", "warn"] = Field(
-        default="auto", description="auto: NaN weights roll back, and a rising loss warns. roll_back: both roll back. warn: both only warn."
+        default="auto",
+        description=(
+            "auto: NaN weights roll back, and a rising loss warns. roll_back: both roll back. "
+            "warn: both only warn."
+        ),
     )
-    window_hours: float = Field(default=24, gt=0, le=8760, description="Length of the window in hours, above 0, up to 8760.")
+    window_hours: float = Field(
+        default=24, gt=0, le=8760, description="Length of the window in hours, above 0, up to 8760."
+    )
     resume: Resume | None = Field(
-        default=None, description="{when, args}, for a script that saves its own checkpoints; null: every start runs the same command."
+        default=None,
+        description=(
+            "{when, args}, for a script that saves its own checkpoints; "
+            "null: every start runs the same command."
+        ),
     )
     min_protection: Literal["none", "own_checkpoints", "snapshots"] = Field(
-        default="none", description="The least protection with which the job may train: none, own_checkpoints or snapshots."
+        default="none",
+        description=(
+            "The least protection with which the job may train: none, own_checkpoints or snapshots."
+        ),
     )
     keep_gb: float = Field(
         default=10,
         ge=0,
         le=100000,
-        description="GiB for copies of the files that restarts overwrite, 0 to 100000. Also the largest checkpoint of `resume` of which"
-        " KeepStep keeps a backup.",
+        description=(
+            "GiB for copies of the files that restarts overwrite, 0 to 100000. "
+            "Also the largest checkpoint of `resume` of which KeepStep keeps a backup."
+        ),
     )
     verification: Literal["warn", "pause", "skip"] = Field(
         default="warn",
-        description="What happens if a step that is repeated after a restart has another result. warn: train on. pause: suspend the job."
-        " skip: compare nothing, for a script that is random by itself.",
+        description=(
+            "What happens if a step that is repeated after a restart has another result. "
+            "warn: train on. pause: suspend the job. "
+            "skip: compare nothing, for a script that is random by itself."
+        ),
     )
 
     @property
@@ -281,60 +395,93 @@ class Restart(SpecSection):
 
 class Timeouts(SpecSection):
     prepare_s: float = Field(
-        default=3600, gt=0, le=604800, description="Seconds that a node may take to prepare the job's `runtime`; above 0, up to 604800."
+        default=3600,
+        gt=0,
+        le=604800,
+        description=(
+            "Seconds that a node may take to prepare the job's `runtime`; above 0, up to 604800."
+        ),
     )
     start_s: float = Field(
         default=600,
         gt=0,
         le=86400,
-        description="Seconds of silence allowed before the first step and in announced phases, and for nodes to get ready; above 0, up to"
-        " 86400. In the phases `eval`, `compile` and `save`, the longer of this and `hang_s` counts. With `hang_s: auto`, it counts from"
-        " the last sign of progress.",
+        description=(
+            "Seconds of silence allowed before the first step and in announced phases, "
+            "and for nodes to get ready; above 0, up to 86400. "
+            "In the phases `eval`, `compile` and `save`, the longer of this and `hang_s` counts. "
+            "With `hang_s: auto`, it counts from the last sign of progress."
+        ),
     )
     hang_s: Annotated[AnyNumber, Field(gt=0, le=604800)] | Literal["auto"] = Field(
         default="auto",
-        description="Seconds without a step after which KeepStep restarts all ranks even if one may still be working, above 0, up to"
-        ' 604800, or "auto": 600, or three times the longest pause that this job has survived, counted from the last sign of'
-        " progress, such as a batch or a line of output.",
+        description=(
+            "Seconds without a step after which KeepStep restarts all ranks even if one may still "
+            'be working, above 0, up to 604800, or "auto": 600, or three times the longest pause '
+            "that this job has survived, counted from the last sign of progress, such as a batch "
+            "or a line of output."
+        ),
     )
     deadlock_s: Annotated[AnyNumber, Field(gt=0, le=604800)] | Literal["auto"] = Field(
         default="auto",
-        description="Seconds without a step after which KeepStep restarts all ranks if it can prove that no step will come, above 0, up to"
-        ' 604800, or "auto": 8, or three times the usual step.',
+        description=(
+            "Seconds without a step after which KeepStep restarts all ranks if it can prove that "
+            'no step will come, above 0, up to 604800, or "auto": 8, or three times the usual '
+            "step."
+        ),
     )
     silence_s: float | None = Field(
         default=None,
         gt=0,
         le=604800,
-        description="For scripts that report no steps: after this many seconds without output or CPU use by any rank, the job counts as"
-        " hanging; above 0, up to 604800; null: never. It does not find ranks that wait busily in a GPU collective.",
+        description=(
+            "For scripts that report no steps: after this many seconds without output or CPU use "
+            "by any rank, the job counts as hanging; above 0, up to 604800; null: never. "
+            "It does not find ranks that wait busily in a GPU collective."
+        ),
     )
     network_s: Annotated[AnyNumber, Field(ge=1, le=3600)] | Literal["auto"] = Field(
         default="auto",
-        description='Seconds that a node may be cut off from a neighbor before it ends its ranks, 1 to 3600, or "auto": 2.5 if the script'
-        " calls `run.restore`, else 20, and 5 for a link that never worked.",
+        description=(
+            "Seconds that a node may be cut off from a neighbor before it ends its ranks, 1 to "
+            '3600, or "auto": 2.5 if the script calls `run.restore`, else 20, and 5 for a link '
+            "that never worked."
+        ),
     )
     shrink_s: float = Field(
-        default=10, ge=0, le=604800, description="Seconds to wait for a free node before a job with `min_nodes` shrinks, 0 to 604800."
+        default=10,
+        ge=0,
+        le=604800,
+        description=(
+            "Seconds to wait for a free node before a job with `min_nodes` shrinks, 0 to 604800."
+        ),
     )
     replace_s: float = Field(
         default=900,
         ge=1,
         le=604800,
-        description="Seconds that the other nodes wait for a lost node's replacement, 1 to 604800. Then they save the job's state"
-        " if they can. The job frees them, waits in the queue, and continues from its newest checkpoint.",
+        description=(
+            "Seconds that the other nodes wait for a lost node's replacement, 1 to 604800. "
+            "Then they save the job's state if they can. "
+            "The job frees them, waits in the queue, and continues from its newest checkpoint."
+        ),
     )
     grace_s: Annotated[AnyNumber, Field(ge=0, le=3600)] | Literal["auto"] = Field(
         default="auto",
-        description='Seconds between SIGTERM and SIGKILL on cancel, suspend and drain, 0 to 3600, or "auto": four steps plus 20, and at'
-        " least 30.",
+        description=(
+            "Seconds between SIGTERM and SIGKILL on cancel, suspend and drain, 0 to 3600, or "
+            '"auto": four steps plus 20, and at least 30.'
+        ),
     )
     run_hours: float | None = Field(
         default=None,
         gt=0,
         le=87600,
-        description="Longest run in hours, above 0, up to 87600; null: no limit. It counts from the first time RUNNING, without suspended"
-        " or preempted time. Then the job fails as `RunTimeout`.",
+        description=(
+            "Longest run in hours, above 0, up to 87600; null: no limit. "
+            "It counts from the first time RUNNING, without suspended or preempted time. "
+            "Then the job fails as `RunTimeout`."
+        ),
     )
 
     @property
@@ -349,30 +496,52 @@ class Success(SpecSection):
         default=None,
         ge=1,
         le=10**12,
-        description="Step that every rank must have finished, 1 to 10^12; null: any. An earlier exit with code 0 is the error"
-        " `Incomplete`.",
+        description=(
+            "Step that every rank must have finished, 1 to 10^12; null: any. "
+            "An earlier exit with code 0 is the error `Incomplete`."
+        ),
     )
-    files: Hidden[tuple[Annotated[str, StringConstraints(pattern=r"^[^\x00]+$", max_length=1000)], ...]] = Field(
+    files: Hidden[
+        tuple[Annotated[str, StringConstraints(pattern=r"^[^\x00]+$", max_length=1000)], ...]
+    ] = Field(
         default=(),
         strict=False,
         max_length=100,
-        description="At most 100 paths that must exist on some node at the end; relative ones start at the working directory.",
+        description=(
+            "At most 100 paths that must exist on some node at the end; "
+            "relative ones start at the working directory."
+        ),
     )
 
 
 class Trial(SpecSection):
     """A short run, to compare variants of a job. The script must call ``run.step``."""
 
-    steps: int = Field(ge=1, le=10**9, description="The script exits with code 0 after this many steps, 1 to 10^9.")
-    seed: int = Field(default=0, ge=0, lt=2**32, description="The first seed of the global random generators, 0 to 2^32 - 1.")
-    fp32: bool = Field(default=False, description="True: turn off autocast and Keras's mixed policies, and set `run.force_fp32`.")
-    fingerprints: bool = Field(default=False, description="True: each rank logs fingerprints of its state and metrics after every step.")
+    steps: int = Field(
+        ge=1, le=10**9, description="The script exits with code 0 after this many steps, 1 to 10^9."
+    )
+    seed: int = Field(
+        default=0,
+        ge=0,
+        lt=2**32,
+        description="The first seed of the global random generators, 0 to 2^32 - 1.",
+    )
+    fp32: bool = Field(
+        default=False,
+        description="True: turn off autocast and Keras's mixed policies, and set `run.force_fp32`.",
+    )
+    fingerprints: bool = Field(
+        default=False,
+        description="True: each rank logs fingerprints of its state and metrics after every step.",
+    )
     pauses: tuple[Annotated[int, Field(ge=1, le=10**9)], ...] = Field(
         default=(),
         strict=False,
         max_length=10,
-        description="For each of at most 10 generations, the number of the trial's steps after which its ranks wait to be killed or"
-        " suspended; 1 to 10^9.",
+        description=(
+            "For each of at most 10 generations, the number of the trial's steps after which its "
+            "ranks wait to be killed or suspended; 1 to 10^9."
+        ),
     )
 
 
@@ -383,19 +552,29 @@ class StartFrom(SpecSection):
         default=None,
         min_length=1,
         max_length=1000,
-        description="A downloaded checkpoint instead of `job`: a .tar file or a folder, 1 to 1000 characters. A relative path is inside"
-        " `working_dir`. The server and all nodes must be able to read an absolute path or a URL (s3://, gs://).",
+        description=(
+            "A downloaded checkpoint instead of `job`: a .tar file or a folder, "
+            "1 to 1000 characters. A relative path is inside `working_dir`. "
+            "The server and all nodes must be able to read an absolute path or a URL (s3://, "
+            "gs://)."
+        ),
     )
     job: str | None = Field(
         default=None,
         min_length=1,
         max_length=200,
         validate_default=True,
-        description="Id of the job, or its name, 1 to 200 characters; a name means the newest job of that name in this project."
-        " Required without `path`.",
+        description=(
+            "Id of the job, or its name, 1 to 200 characters; "
+            "a name means the newest job of that name in this project. Required without `path`."
+        ),
     )
     step: Annotated[int | None, Field(ge=1, lt=2**53), OrLatest] = Field(
-        default=None, description="Step of the checkpoint of `job`, from 1 on; `latest` or null: the newest one that is not damaged."
+        default=None,
+        description=(
+            "Step of the checkpoint of `job`, from 1 on; "
+            "`latest` or null: the newest one that is not damaged."
+        ),
     )
 
     _path_is_visible = field_validator("path", mode="before")(refuse_invisible)
@@ -407,17 +586,28 @@ class StartFrom(SpecSection):
             return value
         if has_url_secret(value):
             raise make_spec_error(NO_PASSWORD)
-        if value.startswith("~") or ".." in value.split("/") or re.match(r"(file|local):(?!///)", value):
-            raise make_spec_error("must be a path inside working_dir, an absolute path or a URL, without ~ and ..")
+        if (
+            value.startswith("~")
+            or ".." in value.split("/")
+            or re.match(r"(file|local):(?!///)", value)
+        ):
+            raise make_spec_error(
+                "must be a path inside working_dir, an absolute path or a URL, without ~ and .."
+            )
         return value
 
     @field_validator("job", "step")
     @classmethod
     def _job_or_path(cls, value: str | int | None, info: ValidationInfo) -> str | int | None:
         if value is not None and info.data.get("path") is not None:
-            raise make_spec_error("cannot be combined with `path`, which names one checkpoint; remove one of them")
+            raise make_spec_error(
+                "cannot be combined with `path`, which names one checkpoint; remove one of them"
+            )
         if value is None and info.field_name == "job" and info.data.get("path", "invalid") is None:
-            raise make_spec_error("is required without `path`; give the id or name of a job, or the path of a checkpoint")
+            raise make_spec_error(
+                "is required without `path`; give the id or name of a job, "
+                "or the path of a checkpoint"
+            )
         return value
 
     @property

@@ -1,6 +1,7 @@
 """The values and the job spec of each member of a sweep. PURE.
 
-Invariant: they follow from the sweep's spec and the member's number alone. So members that have not started need no record.
+Invariant: they follow from the sweep's spec and the member's number alone. So members that have not
+started need no record.
 """
 
 from __future__ import annotations
@@ -25,8 +26,15 @@ def member_values(sweep: Sweep, number: int) -> dict[str, str]:
     """Return the variables of a member. In a grid, the last parameter changes fastest."""
     combinations = sweep.combinations
     if combinations is None:
-        return {name: _draw(parameter, Random(f"{sweep.seed} {name} {number}").random()) for name, parameter in sweep.parameters.items()}
-    place = number if sweep.size == combinations else _sample(sweep.seed, combinations, sweep.size)[number]
+        return {
+            name: _draw(parameter, Random(f"{sweep.seed} {name} {number}").random())
+            for name, parameter in sweep.parameters.items()
+        }
+    place = (
+        number
+        if sweep.size == combinations
+        else _sample(sweep.seed, combinations, sweep.size)[number]
+    )
     chosen = {}
     for name, parameter in reversed(sweep.parameters.items()):
         options = list_choices(parameter) or ()
@@ -41,18 +49,27 @@ def _draw(parameter: SweepParameter, dice: float) -> str:
         return str(options[int(dice * len(options))])
     assert isinstance(parameter, dict)
     ((kind, (low, high)),) = parameter.items()
-    value = low + dice * (high - low) if kind == "uniform" else math.exp(math.log(low) + dice * math.log(high / low))
+    value = (
+        low + dice * (high - low)
+        if kind == "uniform"
+        else math.exp(math.log(low) + dice * math.log(high / low))
+    )
     return repr(min(high, max(low, float(f"{value:.6g}"))))
 
 
 @lru_cache(maxsize=16)
 def _sample(seed: int, combinations: int, count: int) -> list[int]:
-    """Return different places in a grid. ``random`` is the only method that gives the same numbers in every version of Python."""
+    """Return different places in a grid.
+
+    ``random`` is the only method that gives the same numbers in every version of Python.
+    """
     dice = Random(seed)
     places = dict[int, None]()
     while len(places) < count:
         bits = 53 * (1 + combinations.bit_length() // 32)
-        places[sum(int(dice.random() * 2**53) << shift for shift in range(0, bits, 53)) % combinations] = None
+        places[
+            sum(int(dice.random() * 2**53) << shift for shift in range(0, bits, 53)) % combinations
+        ] = None
     return list(places)
 
 
@@ -79,9 +96,14 @@ def _length(value: str) -> int:
 
 
 def find_extreme_values(sweep: Sweep, key: Callable[[str], int] = _length) -> list[dict[str, str]]:
-    """Return each parameter's least and greatest value by ``key``. The default shows whether a command gets empty or too long."""
+    """Return each parameter's least and greatest value by ``key``. The default shows whether a
+    command gets empty or too long.
+    """
     numbers = ("0", str(-1e15))
-    lists = {name: each if isinstance(each, tuple) else numbers for name, each in sweep.parameters.items()}
+    lists = {
+        name: each if isinstance(each, tuple) else numbers
+        for name, each in sweep.parameters.items()
+    }
     return [{name: pick(each, key=key) for name, each in lists.items()} for pick in (min, max)]
 
 
@@ -103,7 +125,10 @@ def expanded_bytes(command: tuple[str, ...], own: dict[str, str]) -> int:
 
 
 def _command(command: tuple[str, ...], own: dict[str, str]) -> tuple[str, ...]:
-    """Put in the values for $NAME. A command that needed a shell only for that gets its warm start back."""
+    """Put in the values for $NAME.
+
+    A command that needed a shell only for that gets its warm start back.
+    """
 
     def fill(text: str, is_script: bool) -> str:
         def value(found: re.Match[str]) -> str:
@@ -115,7 +140,10 @@ def _command(command: tuple[str, ...], own: dict[str, str]) -> tuple[str, ...]:
     if expanded_bytes(command, own) > MAX_TEXT_BYTES:  # admission refuses such a sweep
         return command
     if command[:-1] != SHELL:
-        return tuple(fill(word, is_script=before == "-c") for before, word in zip(("", *command), command, strict=False))
+        return tuple(
+            fill(word, is_script=before == "-c")
+            for before, word in zip(("", *command), command, strict=False)
+        )
     try:
         plain = tuple(split_command(fill(command[-1], is_script=True)))
     except ValueError:

@@ -5,7 +5,14 @@ from __future__ import annotations
 import re
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, StringConstraints, ValidationInfo
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    SecretStr,
+    StringConstraints,
+    ValidationInfo,
+)
 from pydantic_core import PydanticCustomError
 
 from keepstep.command.command_line import split_command
@@ -43,11 +50,16 @@ SETTABLE_ENV = (BACKGROUND_VARIABLE, ARRAY_VARIABLE, OPTIONAL_PATCHES_VARIABLE, 
 
 AnyNumber = Annotated[float, Field(allow_inf_nan=False)]
 # For the step of a checkpoint, where null means the latest one too.
-OrLatest = BeforeValidator(lambda step: None if step == "latest" else step, json_schema_input_type=int | Literal["latest"] | None)
+OrLatest = BeforeValidator(
+    lambda step: None if step == "latest" else step,
+    json_schema_input_type=int | Literal["latest"] | None,
+)
 
 
 def make_spec_error(message: str, field: str | None = None) -> PydanticCustomError:
-    """Return an error for a KeepStep rule. ``field``: dotted name of the bad field, if it is not the one being validated."""
+    """Return an error for a KeepStep rule. ``field``: dotted name of the bad field, if it is not
+    the one being validated.
+    """
     return PydanticCustomError("keepstep", "{text}", {"text": message, "field": field})
 
 
@@ -60,23 +72,38 @@ def refuse_invisible(value: object, info: ValidationInfo) -> object:
 
 # For names and labels, so that two that look the same are the same.
 Visible = BeforeValidator(refuse_invisible)
-LabelName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?$", max_length=63), Visible]
-LabelValue = Annotated[str, StringConstraints(pattern=r"^[^\x00-\x1f\x7f]*$", max_length=200), Visible]
+LabelName = Annotated[
+    str,
+    StringConstraints(pattern=r"^[A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?$", max_length=63),
+    Visible,
+]
+LabelValue = Annotated[
+    str, StringConstraints(pattern=r"^[^\x00-\x1f\x7f]*$", max_length=200), Visible
+]
 
 
 def _refuse_reserved(name: str) -> str:
-    if name in RESERVED_ENV or (name.startswith(RESERVED_ENV_PREFIXES) and name not in SETTABLE_ENV):
+    if name in RESERVED_ENV or (
+        name.startswith(RESERVED_ENV_PREFIXES) and name not in SETTABLE_ENV
+    ):
         raise make_spec_error("is set by KeepStep for each rank; remove it")
     return name
 
 
 ENV_NAME = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*$")
 LONGEST_NAME = 256
-EnvName = Annotated[str, StringConstraints(pattern=ENV_NAME.pattern, max_length=LONGEST_NAME), AfterValidator(_refuse_reserved), Visible]
+EnvName = Annotated[
+    str,
+    StringConstraints(pattern=ENV_NAME.pattern, max_length=LONGEST_NAME),
+    AfterValidator(_refuse_reserved),
+    Visible,
+]
 
 
 def is_env_name(text: str) -> bool:
-    """Return whether ``text`` is a valid variable name. If a name under `secrets` is not, it may be a secret value by mistake."""
+    """Return whether ``text`` is a valid variable name. If a name under `secrets` is not, it may be
+    a secret value by mistake.
+    """
     return len(text) <= LONGEST_NAME and ENV_NAME.fullmatch(text) is not None
 
 
@@ -94,14 +121,19 @@ EnvValue = Annotated[str, BeforeValidator(_require_value, json_schema_input_type
 
 
 Argument = Annotated[
-    str, StringConstraints(pattern=r"^[^\x00]*$", max_length=200), BeforeValidator(_number_as_text, json_schema_input_type=str | float)
+    str,
+    StringConstraints(pattern=r"^[^\x00]*$", max_length=200),
+    BeforeValidator(_number_as_text, json_schema_input_type=str | float),
 ]
 
 
 def _split(value: object) -> object:
     # Splitting a long word takes quadratic time.
     if isinstance(value, str) and len(value) > MAX_TEXT_BYTES:
-        raise make_spec_error(f"has {len(value)} characters; at most {MAX_TEXT_BYTES} bytes are possible, put long text into a file")
+        raise make_spec_error(
+            f"has {len(value)} characters; at most {MAX_TEXT_BYTES} bytes are possible, "
+            "put long text into a file"
+        )
     try:
         return (
             split_command(value)
@@ -114,9 +146,14 @@ def _split(value: object) -> object:
         raise make_spec_error(str(error)) from None
 
 
-_CommandInput = Annotated[list[str | float], Field(min_length=1, max_length=1000)] | Annotated[str, Field(min_length=1)]
+_CommandInput = (
+    Annotated[list[str | float], Field(min_length=1, max_length=1000)]
+    | Annotated[str, Field(min_length=1)]
+)
 Command = Annotated[
-    tuple[str, ...], Field(strict=False, min_length=1, max_length=1000), BeforeValidator(_split, json_schema_input_type=_CommandInput)
+    tuple[str, ...],
+    Field(strict=False, min_length=1, max_length=1000),
+    BeforeValidator(_split, json_schema_input_type=_CommandInput),
 ]
 
 

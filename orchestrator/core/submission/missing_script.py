@@ -17,7 +17,10 @@ from orchestrator.core.spec.sweep_values import find_extreme_values, with_values
 
 MAX_CANDIDATES = 1000  # comparing names is slow, and a bundle may have 50,000 long ones
 MAX_COMPARED = 40  # characters of a name
-SEND_CODE = "choose a zip on the web page, add `working_dir: .` for `keepstep submit`, or use `curl -F spec=@job.yaml -F code=@code.zip`"
+SEND_CODE = (
+    "choose a zip on the web page, add `working_dir: .` for `keepstep submit`, "
+    "or use `curl -F spec=@job.yaml -F code=@code.zip`"
+)
 
 
 @dataclass(frozen=True)
@@ -29,8 +32,13 @@ class MissingScript:
 
 
 def find_script(spec: JobSpec) -> str | None:
-    """Return the path in the job's code that a rank runs, as in `python train.py` or `./run.sh`. None if only the node can tell."""
-    member = with_values(spec, spec.name, find_extreme_values(spec.sweep)[0]) if spec.sweep else spec
+    """Return the path in the job's code that a rank runs, as in `python train.py` or `./run.sh`.
+
+    None if only the node can tell.
+    """
+    member = (
+        with_values(spec, spec.name, find_extreme_values(spec.sweep)[0]) if spec.sweep else spec
+    )
     command = rank_command(spec.framework, member.command)
     program = find_python_program(command)
     if program is not None and program.kind == "script":
@@ -47,14 +55,21 @@ def find_script(spec: JobSpec) -> str | None:
 
 
 def explain_missing(spec: JobSpec, script: str, files: Collection[str]) -> MissingScript | None:
-    """Return what is wrong if ``script`` is not among ``files``, the entries of the job's bundle."""
+    """Return what is wrong if ``script`` is not among ``files``, the entries of the job's
+    bundle.
+    """
     if any(_provides(file, script) for file in files):
         return None
     script = script[:300]
     if spec.bundle is None:  # programs and older clients plan a job without its code
-        return MissingScript(f"the job has no code, so it will not find {script}; {SEND_CODE}", refuses=False)
+        return MissingScript(
+            f"the job has no code, so it will not find {script}; {SEND_CODE}", refuses=False
+        )
     runtime_may_add_it = spec.runtime is not None and bool(spec.runtime.image or spec.runtime.setup)
-    return MissingScript(f"{script} is not in the job's code. {_advise(spec, script, files)}", refuses=not runtime_may_add_it)
+    return MissingScript(
+        f"{script} is not in the job's code. {_advise(spec, script, files)}",
+        refuses=not runtime_may_add_it,
+    )
 
 
 def _provides(file: str, script: str) -> bool:
@@ -68,18 +83,29 @@ def _advise(spec: JobSpec, script: str, files: Collection[str]) -> str:
         return f"It was left out by {rule}; {REMEDY}"
     nearest = _find_nearest(script, files)
     if nearest is None:
-        return "Correct the command, or submit the folder that has this file, such as with `working_dir: ..`"
+        return (
+            "Correct the command, or submit the folder that has this file, "
+            "such as with `working_dir: ..`"
+        )
     advice = f"The nearest file is {nearest}; write that in the command"
     folder, _, inside = nearest.partition("/")
     if inside == script:
-        return f"{advice}, or send only that folder: `(cd {shlex.quote(folder)} && zip -r -FS ../code.zip .)`"
+        return (
+            f"{advice}, or send only that folder: `(cd {shlex.quote(folder)} && zip -r -FS "
+            "../code.zip .)`"
+        )
     return advice
 
 
 def _find_nearest(script: str, files: Collection[str]) -> str | None:
-    """Return the file with the most similar name. Among equal names, prefer the script's own folder, then the top."""
+    """Return the file with the most similar name.
+
+    Among equal names, prefer the script's own folder, then the top.
+    """
     folder, name = posixpath.split(script)
-    ranked = sorted(files, key=lambda file: (posixpath.dirname(file) != folder, file.count("/"), file))
+    ranked = sorted(
+        files, key=lambda file: (posixpath.dirname(file) != folder, file.count("/"), file)
+    )
     by_name: dict[str, str] = {}
     for file in ranked:
         by_name.setdefault(posixpath.basename(file)[:MAX_COMPARED], file)

@@ -27,8 +27,11 @@ class ReferenceKind(StrEnum):
 
 @dataclass(frozen=True)
 class DataReference:
-    """``source``: a job's id, ``upload://ID`` or a bundle's sha256. ``checkpoint``: the name of a checkpoint's folder in that job,
-    or ALL_CHECKPOINTS."""
+    """``source``: a job's id, ``upload://ID`` or a bundle's sha256.
+
+    ``checkpoint``: the name of a checkpoint's folder in that job,
+    or ALL_CHECKPOINTS.
+    """
 
     kind: ReferenceKind
     source: str
@@ -84,10 +87,14 @@ def explain_missing_pin(job_id: str, state: str, step: int) -> str:
 
 def explain_pruned_folder(job_id: str, state: str) -> str:
     return (
-        f"job {job_id} is {state} and may remove checkpoints from this folder while the new job reads it; "
-        f"name a pinned checkpoint or another subfolder, or add `after: [{{job: {job_id}}}]`"
+        f"job {job_id} is {state} and may remove checkpoints from this folder while the new job "
+        "reads it; name a pinned checkpoint or another subfolder, or add `after: [{job: "
+        f"{job_id}}}]`"
     )
 
 
 def explain_unknown_job(ref: str, project: str | None) -> str:
-    return f"no job has the id or name {ref!r} in project {project}; `keepstep ls` lists them. A job of another project needs its id"
+    return (
+        f"no job has the id or name {ref!r} in project {project}; `keepstep ls` lists them. "
+        "A job of another project needs its id"
+    )

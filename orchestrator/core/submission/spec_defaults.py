@@ -1,9 +1,13 @@
-"""Chooses what a job spec leaves out: its name, its strategy, and the ranks, cores and memory that go with its GPUs. PURE.
+"""Chooses what a job spec leaves out: its name, its strategy, and the ranks, cores and memory that
+go with its GPUs.
+
+PURE.
 
 Invariants
 - A value that the user gave always stays.
 - The stored spec has all values, so neither a new node nor a new release changes a job.
-- Jobs whose GPUs fit on a node together also fit with their cores and memory, if that node has 1 core and 2 GiB per GPU.
+- Jobs whose GPUs fit on a node together also fit with their cores and memory, if that node has 1
+  core and 2 GiB per GPU.
 """
 
 from __future__ import annotations
@@ -18,14 +22,26 @@ from typing import Any
 from pydantic import ValidationError
 
 from keepstep.command.command_line import SHELL, find_python_program, is_python
-from keepstep.command.translation import BadCommand, find_tool, is_launcher, parse_launch, rank_command
+from keepstep.command.translation import (
+    BadCommand,
+    find_tool,
+    is_launcher,
+    parse_launch,
+    rank_command,
+)
 from keepstep.common.validation.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS, find_strategy
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError, list_field_errors
 from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
-from orchestrator.core.spec.sections import DEFAULT_CPUS, DEFAULT_MEMORY_GB, FOLLOW_GPUS, MAX_CPUS, Resources
+from orchestrator.core.spec.sections import (
+    DEFAULT_CPUS,
+    DEFAULT_MEMORY_GB,
+    FOLLOW_GPUS,
+    MAX_CPUS,
+    Resources,
+)
 from orchestrator.core.spec.sweep_values import find_extreme_values, needs_shell, with_values
 
 # Of a node's cores and memory stays free for jobs without GPUs, and at least the default size of
@@ -43,22 +59,36 @@ def list_unset_fields(spec: JobSpec) -> tuple[str, ...]:
 
 
 def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
-    """Return the spec without open fields. Raises InvalidSpec if no valid number of ranks fits it."""
+    """Return the spec without open fields.
+
+    Raises InvalidSpec if no valid number of ranks fits it.
+    """
     command = _pick_member_command(spec)
     if not spec.name:
         spec = spec.model_copy(update={"name": derive_name(command)})
     if spec.needs_strategy:
-        strategy = next(each for each in FRAMEWORKS[spec.framework].strategies if not each.one_process)
+        strategy = next(
+            each for each in FRAMEWORKS[spec.framework].strategies if not each.one_process
+        )
         spec = spec.model_copy(update={"strategy": strategy.name})
     if not spec.resources.left_open:
         return spec
     cpus, memory_gb = _share_of_node(spec.resources, nodes)
-    defaults = {"processes_per_node": _count_ranks(spec, command), "cpus_per_node": cpus, "memory_gb": memory_gb}
+    defaults = {
+        "processes_per_node": _count_ranks(spec, command),
+        "cpus_per_node": cpus,
+        "memory_gb": memory_gb,
+    }
     try:
-        resources = Resources.model_validate(defaults | spec.resources.model_dump(exclude_unset=True))
+        resources = Resources.model_validate(
+            defaults | spec.resources.model_dump(exclude_unset=True)
+        )
     except ValidationError as error:
         raise InvalidSpecError(
-            *(FieldError(f"resources.{each.field}", each.message) for each in list_field_errors(error, Resources))
+            *(
+                FieldError(f"resources.{each.field}", each.message)
+                for each in list_field_errors(error, Resources)
+            )
         ) from error
     return spec.model_copy(update={"resources": resources})
 
@@ -70,7 +100,10 @@ def reopen_resources(spec: JobSpec, chosen: Collection[str]) -> JobSpec:
 
 
 def chosen_values(spec: JobSpec, chosen: Collection[str]) -> dict[str, Any]:
-    """Return the values of the ``chosen`` fields by dotted name. Leave out the constant defaults of a job without GPUs."""
+    """Return the values of the ``chosen`` fields by dotted name.
+
+    Leave out the constant defaults of a job without GPUs.
+    """
     values = {"name": spec.name, "strategy": spec.strategy}
     constants = Resources()
     for name in FOLLOW_GPUS:
@@ -81,39 +114,66 @@ def chosen_values(spec: JobSpec, chosen: Collection[str]) -> dict[str, Any]:
 
 
 def _pick_member_command(spec: JobSpec) -> tuple[str, ...]:
-    """Return the job's command. For a sweep, prefer a member that needs no shell, because a shell hides the program. Raises InvalidSpec."""
+    """Return the job's command.
+
+    For a sweep, prefer a member that needs no shell, because a shell hides the program. Raises
+    InvalidSpec.
+    """
     if spec.sweep is None:
         return spec.command
-    plainest, other = (with_values(spec, spec.name, values).command for values in find_extreme_values(spec.sweep, needs_shell))
+    plainest, other = (
+        with_values(spec, spec.name, values).command
+        for values in find_extreme_values(spec.sweep, needs_shell)
+    )
     if other[:-1] == SHELL and plainest[:-1] != SHELL and find_tool(plainest):
         # Inside a shell, each rank would run the launcher, and so start all ranks again.
-        problem = "starts a launcher, and only some of the sweep's values need a shell, such as those that are empty or have spaces"
-        raise InvalidSpecError(FieldError("command", f"{problem}. Run the script with `python` instead: KeepStep starts its ranks"))
+        problem = (
+            "starts a launcher, and only some of the sweep's values need a shell, "
+            "such as those that are empty or have spaces"
+        )
+        raise InvalidSpecError(
+            FieldError(
+                "command",
+                f"{problem}. Run the script with `python` instead: KeepStep starts its ranks",
+            )
+        )
     return plainest
 
 
 def derive_name(command: Sequence[str]) -> str:
-    """Return the name of the script or module, else of the program; "job" if that is not a valid name."""
+    """Return the name of the script or module, else of the program; "job" if that is not a valid
+    name.
+    """
     if tuple(command[:-1]) == SHELL:
         command = _find_main_words(command[-1]) or command
     program = find_python_program(rank_command("pytorch", command))
     if program is not None and program.kind == "module":
         name = program.argv[0]
     else:
-        name = PurePosixPath(next((word for word in command if word.endswith((".py", ".sh"))), command[0])).stem
+        name = PurePosixPath(
+            next((word for word in command if word.endswith((".py", ".sh"))), command[0])
+        ).stem
     name = name[:200].strip()
-    is_invalid = not name.strip(".") or "/" in name or JOB_ID.fullmatch(name) or any(map(is_hidden, name))
+    is_invalid = (
+        not name.strip(".") or "/" in name or JOB_ID.fullmatch(name) or any(map(is_hidden, name))
+    )
     return "job" if is_invalid else name
 
 
 def _find_main_words(script: str) -> list[str]:
-    """Return a shell command's words, starting at `python` if it has that. Skip leading NAME=value words: they may hold secrets."""
+    """Return a shell command's words, starting at `python` if it has that.
+
+    Skip leading NAME=value words: they may hold secrets.
+    """
     words = list(dropwhile(_ASSIGNMENT.match, script.replace(";", " ").split()))
     return list(dropwhile(lambda word: not is_python(word), words)) or words
 
 
 def _count_ranks(spec: JobSpec, command: Sequence[str]) -> int:
-    """Return the ranks per node. Any program but Python gets one, because a shell script may start its own."""
+    """Return the ranks per node.
+
+    Any program but Python gets one, because a shell script may start its own.
+    """
     gpus = spec.resources.gpus_per_node
     try:
         launch = parse_launch(spec.framework, command)
@@ -122,7 +182,9 @@ def _count_ranks(spec: JobSpec, command: Sequence[str]) -> int:
         raise InvalidSpecError(FieldError("command", str(error)[:500])) from None
     if asked is not None:
         return asked
-    if find_strategy(spec.framework, spec.strategy).rank_per_gpu and (launch or _is_python_rank(command)):
+    if find_strategy(spec.framework, spec.strategy).rank_per_gpu and (
+        launch or _is_python_rank(command)
+    ):
         return max(1, gpus)
     return 1
 
@@ -135,22 +197,33 @@ def _is_python_rank(command: Sequence[str]) -> bool:
 
 
 def _share_of_node(resources: Resources, nodes: Sequence[Node]) -> tuple[float, float]:
-    """Return the cores and GiB per node. The smallest share counts, so that the job fits on every node that has its GPUs."""
+    """Return the cores and GiB per node.
+
+    The smallest share counts, so that the job fits on every node that has its GPUs.
+    """
     gpus = resources.gpus_per_node
     if not gpus:
         return DEFAULT_CPUS, DEFAULT_MEMORY_GB
     selector = node_requirements(resources).selector
-    suitable = [node for node in nodes if node.gpus >= gpus and node.cpus > 0 and selector.accepts(node.labels)]
+    suitable = [
+        node
+        for node in nodes
+        if node.gpus >= gpus and node.cpus > 0 and selector.accepts(node.labels)
+    ]
     # Nodes that have left show what an autoscaler will bring back.
     suitable = [node for node in suitable if node.state is NodeState.READY] or suitable
     if not suitable:
         return gpus * DEFAULT_CPUS, gpus * DEFAULT_MEMORY_GB
     cpus = min(_divide(node.cpus, gpus, node.gpus, DEFAULT_CPUS) for node in suitable)
-    memory_gb = min(_divide(node.memory_gb, gpus, node.gpus, DEFAULT_MEMORY_GB) for node in suitable)
+    memory_gb = min(
+        _divide(node.memory_gb, gpus, node.gpus, DEFAULT_MEMORY_GB) for node in suitable
+    )
     return min(cpus, MAX_CPUS), memory_gb
 
 
 def _divide(amount: float, gpus: int, node_gpus: int, least: float) -> float:
-    """Return the part of a node's ``amount`` that goes with ``gpus``, rounded down, but no less than a job without GPUs gets."""
+    """Return the part of a node's ``amount`` that goes with ``gpus``, rounded down, but no less
+    than a job without GPUs gets.
+    """
     shared = amount - max(RESERVE * amount, least)
     return max(least, math.floor(shared * gpus / node_gpus))

@@ -16,7 +16,10 @@ CACHE_S = 5  # listing a job's files asks once for each folder
 
 
 def find_file_user(project: Project) -> FileUser | None:
-    """Return the ids of a project's Unix user; None if it has none. Raises PermissionError if this machine lacks the account."""
+    """Return the ids of a project's Unix user; None if it has none.
+
+    Raises PermissionError if this machine lacks the account.
+    """
     if project.unix_user is None:
         if project.uid is None or os.geteuid() != 0:  # only root switches to an automatic user
             return None
@@ -24,7 +27,10 @@ def find_file_user(project: Project) -> FileUser | None:
     try:
         return FileUser.from_uid(pwd.getpwnam(project.unix_user).pw_uid)
     except KeyError:
-        raise PermissionError(f"the server's machine has no user {project.unix_user}; add it with the same id as on the nodes") from None
+        raise PermissionError(
+            f"the server's machine has no user {project.unix_user}; "
+            "add it with the same id as on the nodes"
+        ) from None
 
 
 class JobUsers:
@@ -33,7 +39,10 @@ class JobUsers:
         self._cached = functools.lru_cache(maxsize=1024)(self._read)
 
     def find(self, job_id: str) -> FileUser | None:
-        """Return the user of a job's project; None if it has none. Raises OSError if that is unknown."""
+        """Return the user of a job's project; None if it has none.
+
+        Raises OSError if that is unknown.
+        """
         return self._cached(job_id, time.monotonic() // CACHE_S)
 
     def _read(self, job_id: str, _period: float) -> FileUser | None:

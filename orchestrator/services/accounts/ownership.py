@@ -1,7 +1,8 @@
 """Who may use a bundle or an upload: whoever sent it, and the projects whose jobs have used it.
 
-Their names come from their content, and appear in logs and chats. So knowing a name is not enough. Nor is an upload's manifest:
-until users have sent every part, they are only senders, who may continue the upload but not use it.
+Their names come from their content, and appear in logs and chats. So knowing a name is not enough.
+Nor is an upload's manifest: until users have sent every part, they are only senders, who may
+continue the upload but not use it.
 """
 
 from __future__ import annotations
@@ -20,18 +21,29 @@ SENDER = "sender:"
 
 def list_upload_ids(spec: JobSpec) -> dict[str, str]:
     """Return the ids of the uploads among a job's inputs, by the name of the input."""
-    return {name: url.removeprefix(SCHEME) for name, url in spec.inputs.items() if isinstance(url, str) and url.startswith(SCHEME)}
+    return {
+        name: url.removeprefix(SCHEME)
+        for name, url in spec.inputs.items()
+        if isinstance(url, str) and url.startswith(SCHEME)
+    }
 
 
 class OwnershipService(ScopedService):
-    """An item is the sha256 of a bundle or the id of an upload. Every method can raise Unavailable."""
+    """An item is the sha256 of a bundle or the id of an upload.
+
+    Every method can raise Unavailable.
+    """
 
     def __init__(self, store: SqlProjects) -> None:
         self._store = store
 
     def _identities(self, permission: Permission) -> set[str] | None:
         projects = self.principal.reach(permission)
-        return None if projects is None else {f"user:{self.principal.user}", *(f"project:{name}" for name in projects)}
+        return (
+            None
+            if projects is None
+            else {f"user:{self.principal.user}", *(f"project:{name}" for name in projects)}
+        )
 
     def sent(self, item: str) -> None:
         """Note that the principal has proved to have the content."""
@@ -55,7 +67,9 @@ class OwnershipService(ScopedService):
         return None if self.may_use(upload_id) else self.principal.user
 
     def used_by(self, spec: JobSpec, project: str) -> None:
-        self._store.add_owner(filter(None, (spec.bundle, *list_upload_ids(spec).values())), f"project:{project}")
+        self._store.add_owner(
+            filter(None, (spec.bundle, *list_upload_ids(spec).values())), f"project:{project}"
+        )
 
     def may_use(self, item: str) -> bool:
         own = self._identities(Permission.RUN)
@@ -67,7 +81,10 @@ class OwnershipService(ScopedService):
         return None if own is None else self._store.items_of({*own, self._sender})
 
     def require_sole(self, item: str, is_complete: bool) -> None:
-        """Raises Forbidden if the item also belongs to others. A mere sender can neither delete a complete upload nor prevent that."""
+        """Raises Forbidden if the item also belongs to others.
+
+        A mere sender can neither delete a complete upload nor prevent that.
+        """
         own = self._identities(Permission.RUN)
         if own is None:
             return
@@ -75,7 +92,9 @@ class OwnershipService(ScopedService):
         if is_complete:
             others = {owner for owner in others if not owner.startswith(SENDER)}
         if others or (is_complete and not self.may_use(item)):
-            raise ForbiddenError(f"{item} also belongs to other users or projects, so only an admin may delete it")
+            raise ForbiddenError(
+                f"{item} also belongs to other users or projects, so only an admin may delete it"
+            )
 
     def forget(self, item: str) -> None:
         self._store.forget([item])

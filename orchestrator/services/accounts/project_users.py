@@ -1,7 +1,8 @@
 """Chooses the Unix user of each project's jobs.
 
-A project gets a uid once someone other than an admin may run code in it, and keeps it. All its jobs then use that uid, also an admin's,
-because they share files and every member can run commands in them.
+A project gets a uid once someone other than an admin may run code in it, and keeps it. All its jobs
+then use that uid, also an admin's, because they share files and every member can run commands in
+them.
 """
 
 from __future__ import annotations
@@ -25,11 +26,15 @@ from workers.storage.folders import local_path
 
 
 class ProjectUsers:
-    """``uids``: the range for new projects. ``isolate_admins``: every project gets one with its first job.
+    """``uids``: the range for new projects.
 
-    Every method can raise Unavailable."""
+    ``isolate_admins``: every project gets one with its first job. Every method can raise
+    Unavailable.
+    """
 
-    def __init__(self, store: SqlStore, roots: StorageLayout, uids: range, isolate_admins: bool = False) -> None:
+    def __init__(
+        self, store: SqlStore, roots: StorageLayout, uids: range, isolate_admins: bool = False
+    ) -> None:
         self._store = store
         self._roots = roots
         self._uids = uids
@@ -43,7 +48,10 @@ class ProjectUsers:
                 self._store.projects.assign_uid(project.name, self._uids)
 
     def choose_user(self, job: Job) -> UnixUser | None:
-        """Return the Unix user of a job, and give its project a uid if it needs one. None: the job may run as root."""
+        """Return the Unix user of a job, and give its project a uid if it needs one.
+
+        None: the job may run as root.
+        """
         project = self._store.projects.all().get(job.project) or Project(job.project)
         uid = project.uid
         needs_uid = uid is not None or self._isolate_admins or self._has_other_authors(job, project)
@@ -57,12 +65,17 @@ class ProjectUsers:
         # With a root server, Ray's token leads from any node to root.
         optional = os.geteuid() != 0 and not self._isolate_admins
         if uid is None:
-            refusal = f"all {len(self._uids)} uids of the setting project_uids are used; ask an admin to widen that range"
+            refusal = (
+                f"all {len(self._uids)} uids of the setting project_uids are used; "
+                "ask an admin to widen that range"
+            )
             return UnixUser("", gets_folder, optional=optional, refusal=refusal)
         return UnixUser(f"keepstep-{uid}", gets_folder, uid, optional)
 
     def with_user(self, spec: GroupSpec) -> GroupSpec:
-        """Return the spec with its job's Unix user and its parent's folder, and let that user read the job's code and uploads."""
+        """Return the spec with its job's Unix user and its parent's folder, and let that user read
+        the job's code and uploads.
+        """
         job = self._find_job(spec.job_id)
         if job is None:
             raise Unavailable(f"job {spec.job_id} was deleted")
@@ -72,10 +85,15 @@ class ProjectUsers:
             return spec
         if not user.optional:
             self._share_code(spec)
-        return replace(spec, unix_user=replace(user, earlier_folders=self._earlier_folders(spec, job)))
+        return replace(
+            spec, unix_user=replace(user, earlier_folders=self._earlier_folders(spec, job))
+        )
 
     def _limit_trust(self, spec: GroupSpec, job: Job) -> GroupSpec:
-        """Keep the job from taking code from another user. A job's folder names its image and packages, and may hold pickles."""
+        """Keep the job from taking code from another user.
+
+        A job's folder names its image and packages, and may hold pickles.
+        """
         origin = spec.origin
         if origin and origin.job_id and not self._find_trusted_job(origin.job_id, job.project):
             origin = replace(origin, is_of_other_project=True)
@@ -99,7 +117,9 @@ class ProjectUsers:
         return source if other and other.uid is None and other.unix_user is None else None
 
     def _has_other_authors(self, job: Job, project: Project) -> bool:
-        """Return whether someone other than an admin may run jobs in the project, or has submitted this job or one that it retries."""
+        """Return whether someone other than an admin may run jobs in the project, or has submitted
+        this job or one that it retries.
+        """
         users = self._store.people.users()
         if shared_projects([project], users):
             return True
@@ -117,10 +137,21 @@ class ProjectUsers:
                 share_by_name(url)
 
     def _earlier_folders(self, spec: GroupSpec, job: Job) -> tuple[str, ...]:
-        """Return the folders of the project's other jobs that this one reads. They may date from before the project had its user."""
-        urls = [spec.parent_url, spec.origin.url if spec.origin else None, *(given.url for given in spec.inputs)]
+        """Return the folders of the project's other jobs that this one reads.
+
+        They may date from before the project had its user.
+        """
+        urls = [
+            spec.parent_url,
+            spec.origin.url if spec.origin else None,
+            *(given.url for given in spec.inputs),
+        ]
         prefix = f"{self._roots.jobs}/"
-        ids = {url.removeprefix(prefix).partition("/")[0] for url in urls if url and url.startswith(prefix)}
+        ids = {
+            url.removeprefix(prefix).partition("/")[0]
+            for url in urls
+            if url and url.startswith(prefix)
+        }
         folders = []
         for source in filter(None, map(self._find_job, sorted(ids))):
             # Else root may still run the code in it.

@@ -33,7 +33,9 @@ class ProjectView:
 
     @property
     def borrowed(self) -> int:
-        return sum(max(0, gpus - self.project.quota.get(name, 0)) for name, gpus in self.used.items())
+        return sum(
+            max(0, gpus - self.project.quota.get(name, 0)) for name, gpus in self.used.items()
+        )
 
     @property
     def waiting(self) -> int:
@@ -41,22 +43,42 @@ class ProjectView:
 
     @property
     def running(self) -> int:
-        return sum(self.jobs[state] for state in (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING, JobState.CANCELLING))
+        return sum(
+            self.jobs[state]
+            for state in (
+                JobState.STARTING,
+                JobState.RUNNING,
+                JobState.RECOVERING,
+                JobState.CANCELLING,
+            )
+        )
 
 
 class ProjectService(ScopedService):
-    """Everyone may read these figures, because they explain why jobs wait. Every method can raise Unavailable."""
+    """Everyone may read these figures, because they explain why jobs wait.
 
-    def __init__(self, store: SqlStore, wake: threading.Event, roots: StorageLayout, unix_users: ProjectUsers) -> None:
+    Every method can raise Unavailable.
+    """
+
+    def __init__(
+        self, store: SqlStore, wake: threading.Event, roots: StorageLayout, unix_users: ProjectUsers
+    ) -> None:
         self._store = store
         self._wake = wake
         self._unix_users = unix_users
         self._storage = roots.jobs.rpartition("/")[0]
 
     def all(self) -> list[ProjectView]:
-        types = {node_id: record.seen.gpu_type or "" for record in self._store.nodes.records().values() for node_id in record.ids}
+        types = {
+            node_id: record.seen.gpu_type or ""
+            for record in self._store.nodes.records().values()
+            for node_id in record.ids
+        }
         counts = self._store.projects.job_counts()
-        views = {name: ProjectView(project, Counter(), counts.get(name, Counter())) for name, project in self._store.projects.all().items()}
+        views = {
+            name: ProjectView(project, Counter(), counts.get(name, Counter()))
+            for name, project in self._store.projects.all().items()
+        }
         for name, node_id, gpus in self._store.projects.held_gpus():
             if name in views:
                 views[name].used[views[name].project.quota_name(types.get(node_id, ""))] += gpus
@@ -66,25 +88,47 @@ class ProjectService(ScopedService):
         """Raises NotFound ``project_not_found``."""
         view = next((view for view in self.all() if view.project.name == name), None)
         if view is None:
-            raise NotFoundError("project_not_found", f"there is no project {name!r}; `keepstep project list` lists them")
+            raise NotFoundError(
+                "project_not_found",
+                f"there is no project {name!r}; `keepstep project list` lists them",
+            )
         return view
 
     def describe_overbooking(self) -> str:
         """Return a warning if the quotas promise more GPUs than the nodes have; empty otherwise."""
-        have = sum(worker.gpus for record in self._store.nodes.records().values() if record.takes_jobs for worker in record.workers)
-        promised = sum(sum(project.quota.values()) for project in self._store.projects.all().values())
-        return f"the quotas add up to {promised} GPUs, but the nodes that take jobs have {have}, so not all can be met" * (promised > have)
+        have = sum(
+            worker.gpus
+            for record in self._store.nodes.records().values()
+            if record.takes_jobs
+            for worker in record.workers
+        )
+        promised = sum(
+            sum(project.quota.values()) for project in self._store.projects.all().values()
+        )
+        return (
+            f"the quotas add up to {promised} GPUs, but the nodes that take jobs have {have}, "
+            "so not all can be met" * (promised > have)
+        )
 
     def set(self, name: str, changes: Mapping[str, Any]) -> ProjectView:
-        """Create a project or change some of its fields. Raises Refused ``limit_below_quota``, ``cannot_isolate``."""
-        self.principal.audit(project=name, detail=", ".join(f"{field} = {json.dumps(value)}" for field, value in changes.items()))
+        """Create a project or change some of its fields.
+
+        Raises Refused ``limit_below_quota``, ``cannot_isolate``.
+        """
+        self.principal.audit(
+            project=name,
+            detail=", ".join(f"{field} = {json.dumps(value)}" for field, value in changes.items()),
+        )
         changes = dict(changes)
         if "max_cost" in changes:
             amount = changes.pop("max_cost")
             changes["cost_limit"] = CostLimit(amount) if amount else None
         project = replace(self._store.projects.all().get(name) or Project(name), **changes)
         if project.limit is not None and project.limit < sum(project.quota.values()):
-            text = f"{project.limit} is below the quota of {project.quota_in_words()}; raise the limit or lower the quota"
+            text = (
+                f"{project.limit} is below the quota of {project.quota_in_words()}; "
+                "raise the limit or lower the quota"
+            )
             raise RefusedError("limit_below_quota", text, "limit")
         if changes.get("unix_user"):
             self._prepare_for(project)
@@ -95,14 +139,21 @@ class ProjectService(ScopedService):
 
     def _prepare_for(self, project: Project) -> None:
         if project.unix_user == "root":
-            raise RefusedError("cannot_isolate", "root can read everything; choose a user without privileges", "unix_user")
+            raise RefusedError(
+                "cannot_isolate",
+                "root can read everything; choose a user without privileges",
+                "unix_user",
+            )
         try:
             open_passages(self._storage)
         except OSError as error:
             raise RefusedError("cannot_isolate", str(error), "unix_user") from error
 
     def isolate_member(self, user: UserRecord) -> str:
-        """Give the projects of a new or changed user their uids. Return a warning about this user's jobs, or an empty text."""
+        """Give the projects of a new or changed user their uids.
+
+        Return a warning about this user's jobs, or an empty text.
+        """
         self._unix_users.assign_uids()
         projects = list(self._store.projects.all().values())
         return ". ".join(isolation_gaps(projects, [user], inspect_isolation(self._storage)))
@@ -110,21 +161,32 @@ class ProjectService(ScopedService):
     def isolation_gaps(self) -> list[str]:
         """Return one sentence for each way in which jobs are not kept apart."""
         projects = list(self._store.projects.all().values())
-        gaps = isolation_gaps(projects, self._store.people.users(), inspect_isolation(self._storage))
+        gaps = isolation_gaps(
+            projects, self._store.people.users(), inspect_isolation(self._storage)
+        )
         jobs = self._store.projects.jobs_without_memory_limit()
         if jobs:
-            gaps.append(f"Some nodes cannot enforce `memory_gb`. The events of {', '.join(jobs)} say why")
+            gaps.append(
+                f"Some nodes cannot enforce `memory_gb`. The events of {', '.join(jobs)} say why"
+            )
         return gaps
 
     def remove(self, name: str) -> None:
-        """Raises NotFound, Refused ``project_in_use``. A later project of that name would get what this one leaves behind."""
+        """Raises NotFound, Refused ``project_in_use``.
+
+        A later project of that name would get what this one leaves behind.
+        """
         view = self.one(name)
         self.principal.audit(project=name)
         members = [user.name for user in self._store.people.users() if name in user.projects]
         if name == DEFAULT_PROJECT:
             raise RefusedError("project_in_use", f"the project {name} always exists")
         if view.jobs or members:
-            what = "jobs; delete them" if view.jobs else f"the members {', '.join(members[:10])}; change their projects"
+            what = (
+                "jobs; delete them"
+                if view.jobs
+                else f"the members {', '.join(members[:10])}; change their projects"
+            )
             raise RefusedError("project_in_use", f"project {name} still has {what} first")
         self._store.projects.remove(name)
         self._wake.set()

@@ -12,9 +12,11 @@ from orchestrator.principal import Principal
 
 
 class StorageQuota:
-    """An item is the sha256 of a bundle or the id of an upload. Sizes are in bytes. Methods raise Unavailable.
+    """An item is the sha256 of a bundle or the id of an upload.
 
-    Check, store and record in one call to a thread. Otherwise a client could skip the record by disconnecting."""
+    Sizes are in bytes. Methods raise Unavailable. Check, store and record in one call to a thread.
+    Otherwise a client could skip the record by disconnecting.
+    """
 
     def __init__(self, store: SqlStoredBytes, limits: UserLimits, principal: Principal) -> None:
         self._store = store
@@ -28,7 +30,10 @@ class StorageQuota:
             self._require_growth(size - self._store.of_item(self._user, item))
 
     def record_manifest(self, upload_id: str, size: int, stored_bytes: int) -> None:
-        """Count a manifest. The upload then counts with at most its ``stored_bytes``, even if parts of it came twice."""
+        """Count a manifest.
+
+        The upload then counts with at most its ``stored_bytes``, even if parts of it came twice.
+        """
         if self._is_limited:
             sent_bytes = self._store.of_item(self._user, upload_id) + size
             self._store.set(self._user, upload_id, min(sent_bytes, stored_bytes))
@@ -53,6 +58,8 @@ class StorageQuota:
     def _require_growth(self, growth: int) -> None:
         if growth <= 0:
             return
-        problem = self._limits.explain_full_storage(self._user, self._store.total(self._user) + growth)
+        problem = self._limits.explain_full_storage(
+            self._user, self._store.total(self._user) + growth
+        )
         if problem:
             raise RefusedError("storage_limit", problem)

@@ -10,7 +10,13 @@ from contextlib import suppress
 from dataclasses import replace
 
 from orchestrator.adapters.db.repositories.accounts import SqlAccounts
-from orchestrator.core.access.permissions import FIRST_ADMIN, Permission, TokenRecord, UserRecord, UserRole
+from orchestrator.core.access.permissions import (
+    FIRST_ADMIN,
+    Permission,
+    TokenRecord,
+    UserRecord,
+    UserRole,
+)
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.nodes.records import DAY, KEEPSTEP
 from orchestrator.errors import ForbiddenError, NotFoundError, RefusedError, Unavailable
@@ -24,7 +30,10 @@ MOST_TOKENS = 100  # of one user
 
 
 class UserService(ScopedService):
-    """Routes have checked that only admins manage users. Every method raises Unavailable if the database does not respond."""
+    """Routes have checked that only admins manage users.
+
+    Every method raises Unavailable if the database does not respond.
+    """
 
     def __init__(self, store: SqlAccounts, clock: WallClock) -> None:
         self._store = store
@@ -41,7 +50,10 @@ class UserService(ScopedService):
         return self._principal(self._store.find_token("id", token_id))
 
     def sign_in(self, name: str, lifetime_s: float) -> Principal | None:
-        """Start the session of a user whom an identity provider has verified. None: there is no such user."""
+        """Start the session of a user whom an identity provider has verified.
+
+        None: there is no such user.
+        """
         user = self._store.user(name)
         if user is None:
             return None
@@ -64,39 +76,71 @@ class UserService(ScopedService):
     def all(self) -> list[UserRecord]:
         return self._store.users()
 
-    def add(self, name: str, role: UserRole, projects: Sequence[str], days: float) -> tuple[UserRecord, TokenRecord, str]:
-        """Add a user, and return them with their first token and its secret. Raises Refused ``user_exists``."""
-        user = UserRecord(name, role, tuple(sorted(set(projects))) or (DEFAULT_PROJECT,), self._clock.now())
+    def add(
+        self, name: str, role: UserRole, projects: Sequence[str], days: float
+    ) -> tuple[UserRecord, TokenRecord, str]:
+        """Add a user, and return them with their first token and its secret.
+
+        Raises Refused ``user_exists``.
+        """
+        user = UserRecord(
+            name, role, tuple(sorted(set(projects))) or (DEFAULT_PROJECT,), self._clock.now()
+        )
         token, secret = self._new_token(name, "first", user.created_at + days * DAY)
         self._audit(user)
         if name in (FIRST_ADMIN, KEEPSTEP):
             raise RefusedError("user_exists", f"{name} is reserved; choose another name", "name")
         if not self._store.add_user(user, token, _hash_secret(secret)):
-            raise RefusedError("user_exists", f"user {name} exists already. For another token, run `keepstep token add --user {name}`")
+            raise RefusedError(
+                "user_exists",
+                f"user {name} exists already. For another token, "
+                f"run `keepstep token add --user {name}`",
+            )
         return user, token, secret
 
-    def change(self, name: str, role: UserRole | None, projects: Sequence[str] | None) -> UserRecord:
-        """Change a user's role, or replace their projects. Raises Forbidden, NotFound ``user_not_found``."""
+    def change(
+        self, name: str, role: UserRole | None, projects: Sequence[str] | None
+    ) -> UserRecord:
+        """Change a user's role, or replace their projects.
+
+        Raises Forbidden, NotFound ``user_not_found``.
+        """
         known = self._user(name)
-        user = replace(known, role=role or known.role, projects=tuple(sorted(set(projects))) if projects else known.projects)
+        user = replace(
+            known,
+            role=role or known.role,
+            projects=tuple(sorted(set(projects))) if projects else known.projects,
+        )
         self._audit(user, ended=self._store.save_user(user, self.principal.token_id))
         return user
 
     def remove(self, name: str) -> None:
-        """Remove a user, and revoke all their tokens as ``revoke`` does. Their jobs go on. Raises NotFound."""
+        """Remove a user, and revoke all their tokens as ``revoke`` does.
+
+        Their jobs go on. Raises NotFound.
+        """
         ended = self._store.remove_user(self._user(name).name)
         self.principal.audit(detail=f"ended {', '.join(ended) or 'no token'}")
 
     def _user(self, name: str) -> UserRecord:
         user = self._store.user(name)
         if user is None:
-            own = "the first admin has only the server's own token; add a user" if name == FIRST_ADMIN else ""
-            raise NotFoundError("user_not_found", own or f"there is no user {name!r}; `keepstep user list` lists them")
+            own = (
+                "the first admin has only the server's own token; add a user"
+                if name == FIRST_ADMIN
+                else ""
+            )
+            raise NotFoundError(
+                "user_not_found",
+                own or f"there is no user {name!r}; `keepstep user list` lists them",
+            )
         return user
 
     def _audit(self, user: UserRecord, ended: Sequence[str] = ()) -> None:
         detail = f"role {user.role}, projects {', '.join(user.projects)}"
-        self.principal.audit(target=user.name, detail=f"{detail}; ended {', '.join(ended)}" if ended else detail)
+        self.principal.audit(
+            target=user.name, detail=f"{detail}; ended {', '.join(ended)}" if ended else detail
+        )
 
     # tokens
 
@@ -105,27 +149,50 @@ class UserService(ScopedService):
         return self._store.tokens(None if self._is_admin else self.principal.user)
 
     def add_token(self, user: str | None, name: str, days: float) -> tuple[TokenRecord, str]:
-        """Return a new token and its secret. Unless an admin asks, it expires no later than the token that asks.
+        """Return a new token and its secret.
 
-        Raises Forbidden, NotFound, Refused ``too_many_tokens``."""
+        Unless an admin asks, it expires no later than the token that asks. Raises Forbidden,
+        NotFound, Refused ``too_many_tokens``.
+        """
         user = user or self.principal.user
         now = self._clock.now()
         own = self.principal.token
         if user != self.principal.user and not self._is_admin:
             raise ForbiddenError("only an admin may create a token for another user")
-        if sum(token.expires_at > now for token in self._store.tokens(self._user(user).name)) >= MOST_TOKENS:
-            raise RefusedError("too_many_tokens", f"user {user} has {MOST_TOKENS} tokens, which is the limit; revoke one first")
-        expires_at = now + days * DAY if self._is_admin or own is None else min(now + days * DAY, own.expires_at)
+        if (
+            sum(token.expires_at > now for token in self._store.tokens(self._user(user).name))
+            >= MOST_TOKENS
+        ):
+            raise RefusedError(
+                "too_many_tokens",
+                f"user {user} has {MOST_TOKENS} tokens, which is the limit; revoke one first",
+            )
+        expires_at = (
+            now + days * DAY
+            if self._is_admin or own is None
+            else min(now + days * DAY, own.expires_at)
+        )
         token, secret = self._new_token(user, name, expires_at)
         self.principal.audit(target=token.id, detail=f"token {name!r} of user {user}")
-        self._store.add_token(token, _hash_secret(secret), now - EXPIRED_S, Permission.ADMINISTER if self._is_admin else Permission.VIEW)
+        self._store.add_token(
+            token,
+            _hash_secret(secret),
+            now - EXPIRED_S,
+            Permission.ADMINISTER if self._is_admin else Permission.VIEW,
+        )
         return token, secret
 
     def revoke(self, token_id: str) -> None:
-        """End a token, with the sessions, login links, tokens and targets that came from it. Raises NotFound ``token_not_found``."""
+        """End a token, with the sessions, login links, tokens and targets that came from it.
+
+        Raises NotFound ``token_not_found``.
+        """
         found = self._store.find_token("id", token_id)
         if found is None or not (self._is_admin or found[0].user == self.principal.user):
-            raise NotFoundError("token_not_found", f"there is no token with the id {token_id!r}; `keepstep token list` lists them")
+            raise NotFoundError(
+                "token_not_found",
+                f"there is no token with the id {token_id!r}; `keepstep token list` lists them",
+            )
         ended = self._store.remove_token(token_id)
         self.principal.audit(detail=", ".join(ended))
 
@@ -134,7 +201,14 @@ class UserService(ScopedService):
         return self.principal.may(Permission.ADMINISTER)
 
     def _new_token(self, user: str, name: str, expires_at: float) -> tuple[TokenRecord, str]:
-        token = TokenRecord(secrets.token_hex(6), user, name, self._clock.now(), expires_at, created_with=self.principal.token_id)
+        token = TokenRecord(
+            secrets.token_hex(6),
+            user,
+            name,
+            self._clock.now(),
+            expires_at,
+            created_with=self.principal.token_id,
+        )
         return token, f"ks_{secrets.token_urlsafe(32)}"
 
 

@@ -1,4 +1,6 @@
-"""Brings the database from a backup up to date with storage, which knows what the jobs did since."""
+"""Brings the database from a backup up to date with storage, which knows what the jobs
+did since.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +23,20 @@ from workers.storage.outcome import read_outcome
 from workers.storage.owner import read_owner
 
 PAGE = 500
-NO_FOLDER = "`keepstep db restore` suspended the job, because its folder is gone. Was it deleted after the backup?"
+NO_FOLDER = (
+    "`keepstep db restore` suspended the job, because its folder is gone. "
+    "Was it deleted after the backup?"
+)
 
 
 @dataclass
 class BackupReconciliation:
-    """Ids of jobs. ``continuing``: the next server runs them. ``missing``: their folders are gone. ``unknown``: they have a folder in the
-    server's storage, but are not in the backup. ``unreadable``: why their checkpoints and pins could not be updated."""
+    """Ids of jobs.
+
+    ``continuing``: the next server runs them. ``missing``: their folders are gone. ``unknown``:
+    they have a folder in the server's storage, but are not in the backup. ``unreadable``: why their
+    checkpoints and pins could not be updated.
+    """
 
     continuing: list[str] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
@@ -36,9 +45,14 @@ class BackupReconciliation:
 
 
 def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReconciliation:
-    """Update the attempts, checkpoints and pins of all jobs. No server may use ``store``. Raises the errors of storage."""
+    """Update the attempts, checkpoints and pins of all jobs.
+
+    No server may use ``store``. Raises the errors of storage.
+    """
     places, found = build_storage_layout(storage), BackupReconciliation()
-    inventory = InventoryUpdater(store, StoredCheckpoints(), lambda job: storage_url(job.id, job.spec, places))
+    inventory = InventoryUpdater(
+        store, StoredCheckpoints(), lambda job: storage_url(job.id, job.spec, places)
+    )
     unknown = set(open_folder(places.jobs).folders())
     attempts = store.open_jobs()[1]
     for job in _all_jobs(store):
@@ -50,7 +64,8 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
             # It must not train again from zero by itself.
             if is_missing and job.desired is DesiredJobState.RUN:
                 store.save_intent(
-                    replace(job, desired=DesiredJobState.SUSPEND), JobEvent(job.id, time.time(), Reason.SUSPEND_REQUESTED, NO_FOLDER)
+                    replace(job, desired=DesiredJobState.SUSPEND),
+                    JobEvent(job.id, time.time(), Reason.SUSPEND_REQUESTED, NO_FOLDER),
                 )
             elif job.desired is DesiredJobState.RUN and read_outcome(url, job.id) is None:
                 found.continuing.append(job.id)
@@ -60,7 +75,11 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
         try:
             inventory.refresh(job)
             for checkpoint in store.checkpoint_urls(job.id):
-                store.save_pin(job.id, checkpoint, None if open_folder(checkpoint).size(PINNED) is None else time.time())
+                store.save_pin(
+                    job.id,
+                    checkpoint,
+                    None if open_folder(checkpoint).size(PINNED) is None else time.time(),
+                )
         except (Unavailable, OSError) as error:
             # A job can cause this, and must not prevent the restore of all others.
             found.unreadable[job.id] = str(error)
@@ -76,10 +95,19 @@ def _all_jobs(store: SqlStore, member_of: str = "") -> list[Job]:
     return [each for job in jobs for each in (_all_jobs(store, job.id) if job.set_state else [job])]
 
 
-def _account_for_attempts(store: SqlStore, job: Job, attempt: Attempt | None, url: str, fence: int) -> Job:
-    """Skip the attempts since the backup. If there were none, let the last one end as for `keepstep down`, which costs no budget."""
+def _account_for_attempts(
+    store: SqlStore, job: Job, attempt: Attempt | None, url: str, fence: int
+) -> Job:
+    """Skip the attempts since the backup.
+
+    If there were none, let the last one end as for `keepstep down`, which costs no budget.
+    """
     owner = read_owner(url)
-    while owner and owner.job_id == job.id and (step := catch_up_job(job, attempt, owner.attempt, owner.generation, time.time())):
+    while (
+        owner
+        and owner.job_id == job.id
+        and (step := catch_up_job(job, attempt, owner.attempt, owner.generation, time.time()))
+    ):
         job = store.save_step(step, fence)
         attempt = step.attempt
     if attempt is not None and (step := begin_takedown(job, attempt, time.time())) is not None:

@@ -1,6 +1,8 @@
-"""Updates the list of a job's checkpoints from storage, because some may have been written or removed while no server ran.
+"""Updates the list of a job's checkpoints from storage, because some may have been written or
+removed while no server ran.
 
-Invariant: only what was listed before the folder was read is taken off the list, so a checkpoint that is reported meanwhile stays.
+Invariant: only what was listed before the folder was read is taken off the list, so a checkpoint
+that is reported meanwhile stays.
 """
 
 from __future__ import annotations
@@ -17,16 +19,25 @@ _log = logging.getLogger(__name__)
 
 
 class InventoryUpdater:
-    def __init__(self, store: JobStore, stored: StoredCheckpoints, folder_of: Callable[[Job], str]) -> None:
+    def __init__(
+        self, store: JobStore, stored: StoredCheckpoints, folder_of: Callable[[Job], str]
+    ) -> None:
         self._store = store
         self._stored = stored
         self._folder_of = folder_of
 
     def refresh(self, job: Job) -> None:
-        """Update the list of the job's checkpoints. Raises Unavailable if storage does not respond."""
+        """Update the list of the job's checkpoints.
+
+        Raises Unavailable if storage does not respond.
+        """
         listed = self._store.checkpoint_urls(job.id)
         found = self._stored.listed(self._folder_of(job), expected=bool(listed))
-        own = {url: record for url, record in found.items() if record is not None and record.job_id == job.id}
+        own = {
+            url: record
+            for url, record in found.items()
+            if record is not None and record.job_id == job.id
+        }
         # A rollback marks it later.
         new = [record for url, record in own.items() if url not in listed or record.ruined]
         gone = listed - found.keys()
@@ -34,12 +45,17 @@ class InventoryUpdater:
             self._store.relist(job.id, sorted(new, key=lambda record: record.committed_at), gone)
 
     def settle(self, job_id: str) -> None:
-        """Update the list after an attempt has ended. Logs errors instead of raising them: the job has ended in any case."""
+        """Update the list after an attempt has ended.
+
+        Logs errors instead of raising them: the job has ended in any case.
+        """
         try:
             job = self._store.job(job_id)
             if job is not None:
                 self.refresh(job)
         except Unavailable as error:
-            _log.warning("the job's list of checkpoints may be out of date: %s", error, extra={"job": job_id})
+            _log.warning(
+                "the job's list of checkpoints may be out of date: %s", error, extra={"job": job_id}
+            )
         except Exception:
             _log.exception("its list of checkpoints may be old", extra={"job": job_id})

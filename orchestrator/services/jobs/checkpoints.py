@@ -46,7 +46,10 @@ class CheckpointService(ScopedService):
         return self._store.queries(self.principal)
 
     def latest_step(self, job: Job) -> int:
-        """Return the step of the newest checkpoint that is neither damaged nor ruined by NaN. Raises NotFound ``checkpoint_not_found``."""
+        """Return the step of the newest checkpoint that is neither damaged nor ruined by NaN.
+
+        Raises NotFound ``checkpoint_not_found``.
+        """
         checkpoints, _ = self._queries.checkpoints(job.results_id, NEWEST, None)
         newest_by_step: dict[int, TrackedCheckpoint] = {}
         for checkpoint in checkpoints:
@@ -54,11 +57,17 @@ class CheckpointService(ScopedService):
             newest_by_step.setdefault(checkpoint.step, checkpoint)
         newest = find_newest_valid(job, list(newest_by_step.values()))
         if newest is None:
-            raise NotFoundError("checkpoint_not_found", f"job {job.id} has no intact checkpoint; `keepstep checkpoints {job.id}` lists all")
+            raise NotFoundError(
+                "checkpoint_not_found",
+                f"job {job.id} has no intact checkpoint; `keepstep checkpoints {job.id}` lists all",
+            )
         return newest.step
 
     def checkpoint(self, ref: str, step: int) -> TrackedCheckpoint:
-        """Return the newest checkpoint of a step. Raises NotFound ``job_not_found``, ``checkpoint_not_found``."""
+        """Return the newest checkpoint of a step.
+
+        Raises NotFound ``job_not_found``, ``checkpoint_not_found``.
+        """
         job = self._jobs.job(ref)
         found = self._queries.checkpoint(job.results_id, step)
         if found is None:
@@ -76,7 +85,10 @@ class CheckpointService(ScopedService):
         self._store.save_check(known.job_id, CheckpointCheck(known.url, self._clock.now(), problem))
         if problem is not None and known.problem is None:
             text = f"the checkpoint of step {step} ({known.url}) is damaged: {problem}"
-            self._jobs.note(self._jobs.job(known.job_id), JobEvent(known.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text))
+            self._jobs.note(
+                self._jobs.job(known.job_id),
+                JobEvent(known.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text),
+            )
         return self.checkpoint(known.job_id, step)
 
     def pin_checkpoint(self, ref: str, step: int, pinned: bool) -> TrackedCheckpoint:
@@ -85,23 +97,37 @@ class CheckpointService(ScopedService):
         Raises NotFound, Refused ``checkpoint_damaged``, ``checkpoint_in_use``, ``input_in_use``."""
         known = self.checkpoint(ref, step)
         if pinned and not _ask_storage(known, self._stored.pin):
-            raise NotFoundError("checkpoint_not_found", f"the checkpoint of step {step} is no longer in storage; retention has removed it")
+            raise NotFoundError(
+                "checkpoint_not_found",
+                f"the checkpoint of step {step} is no longer in storage; retention has removed it",
+            )
         if not pinned:
             self._references.begin_unpin(known)
             _ask_storage(known, self._stored.unpin)
         if pinned != (known.pinned_at is not None):
             now = self._clock.now()
             if not self._store.save_pin(known.job_id, known.url, now if pinned else None):
-                raise NotFoundError("checkpoint_not_found", f"job {known.job_id} is being deleted, with its checkpoints")
+                raise NotFoundError(
+                    "checkpoint_not_found",
+                    f"job {known.job_id} is being deleted, with its checkpoints",
+                )
             text = "is pinned, so KeepStep will not remove it" if pinned else "is no longer pinned"
             self._jobs.note(
                 self._jobs.job(known.job_id),
-                JobEvent(known.job_id, now, str(EventReason.PIN_CHANGED), f"the checkpoint of step {step} {text}"),
+                JobEvent(
+                    known.job_id,
+                    now,
+                    str(EventReason.PIN_CHANGED),
+                    f"the checkpoint of step {step} {text}",
+                ),
             )
         return self.checkpoint(known.job_id, step)
 
     def checkpoint_archive(self, ref: str, step: int) -> tuple[TrackedCheckpoint, ArchiveStream]:
-        """Return a checkpoint and its files as a tar. Raises NotFound, Refused ``checkpoint_damaged``."""
+        """Return a checkpoint and its files as a tar.
+
+        Raises NotFound, Refused ``checkpoint_damaged``.
+        """
         known = self.checkpoint(ref, step)
         return known, _ask_storage(known, self._stored.archive)
 
@@ -111,4 +137,7 @@ def _ask_storage(checkpoint: TrackedCheckpoint, ask: Callable[[str], T]) -> T:
     try:
         return ask(checkpoint.url)
     except ValueError as error:
-        raise RefusedError("checkpoint_damaged", f"the checkpoint of step {checkpoint.step} cannot be read: {error}") from error
+        raise RefusedError(
+            "checkpoint_damaged",
+            f"the checkpoint of step {checkpoint.step} cannot be read: {error}",
+        ) from error

@@ -48,25 +48,34 @@ class DeletionService(ScopedService):
         return self._store.queries(self.principal)
 
     def delete(self, job_id: str, why: str = "a user deleted the job") -> None:
-        """Delete an ended job with its checkpoints, logs and history. If this fails midway, ``RetentionLoop`` finishes it.
+        """Delete an ended job with its checkpoints, logs and history.
+
+        If this fails midway, ``RetentionLoop`` finishes it.
 
         ``why`` goes to the audit log and the server's log.
 
-        Raises NotFound, Refused ``id_needed``, ``job_not_final``, ``job_not_removed``, ``checkpoint_pinned``, ``checkpoint_in_use``,
-        ``input_in_use``, ``member_in_use``.
+        Raises NotFound, Refused ``id_needed``, ``job_not_final``, ``job_not_removed``,
+        ``checkpoint_pinned``, ``checkpoint_in_use``, ``input_in_use``, ``member_in_use``.
         """
         if not JOB_ID.fullmatch(job_id):
             raise RefusedError(
-                "id_needed", f"{job_id!r} is not a job id; deletion is final, so it needs the id; run `keepstep ls` to see it"
+                "id_needed",
+                f"{job_id!r} is not a job id; deletion is final, so it needs the id; "
+                "run `keepstep ls` to see it",
             )
         job = self._jobs.job(job_id)
         require_verb_allowed(JobVerb.DELETE, job)
         newest = self._queries.attempt(job.id, job.attempt)
         if newest is not None and newest.state is not AttemptState.ENDED:
-            text = f"KeepStep is still cleaning up after attempt {newest.number} of job {job.id}; try again in a moment"
+            text = (
+                f"KeepStep is still cleaning up after attempt {newest.number} of job {job.id}; "
+                "try again in a moment"
+            )
             raise RefusedError("job_not_removed", text)
         self._references.begin_job_deletion(job.id, self._clock.now())
-        while job.set_state and (members := self._queries.jobs(None, {}, 100, None, member_of=job.id)[0]):
+        while job.set_state and (
+            members := self._queries.jobs(None, {}, 100, None, member_of=job.id)[0]
+        ):
             for member in members:
                 self.delete(member.id, why)
         self.principal.audit(target=job.id)
@@ -75,10 +84,28 @@ class DeletionService(ScopedService):
         except Unavailable as error:
             text = f"its folder cannot be removed: {error}; KeepStep tries again every 10 minutes"
             if job.deleting_at is None:  # else the event exists already
-                self._jobs.note(job, JobEvent(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text))
+                self._jobs.note(
+                    job, JobEvent(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text)
+                )
             raise Unavailable(f"job {job.id} is not deleted yet: {text}") from error
         self._store.delete_job(job.id)
         self.principal.audit(detail=f"its name was {job.name!r}")
         if self.principal == SERVER:
-            self._store.audit.add(AuditRecord(self._clock.now(), SERVER.user, str(EventReason.DELETED), job.id, job.project, detail=why))
-        log_events(JobEvent(job.id, self._clock.now(), str(EventReason.DELETED), f"{why}; its checkpoints, logs and history are gone"))
+            self._store.audit.add(
+                AuditRecord(
+                    self._clock.now(),
+                    SERVER.user,
+                    str(EventReason.DELETED),
+                    job.id,
+                    job.project,
+                    detail=why,
+                )
+            )
+        log_events(
+            JobEvent(
+                job.id,
+                self._clock.now(),
+                str(EventReason.DELETED),
+                f"{why}; its checkpoints, logs and history are gone",
+            )
+        )

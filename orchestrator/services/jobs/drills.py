@@ -46,15 +46,21 @@ class DrillService(ScopedService):
     def drill(self, ref: str, fault: DrillFault, rank: int) -> str:
         """Inject a real fault into a running job. Return a sentence that says what was done.
 
-        Raises NotFound, Refused ``job_not_running``, ``rank_out_of_range``, ``drill_not_possible``, ``ambiguous_name``,
-        ``checkpoint_in_use``, ``input_in_use``.
+        Raises NotFound, Refused ``job_not_running``, ``rank_out_of_range``, ``drill_not_possible``,
+        ``ambiguous_name``, ``checkpoint_in_use``, ``input_in_use``.
         """
         job = require_ranks(self._jobs.one(ref))
         if job.state is not JobState.RUNNING or job.desired is not DesiredJobState.RUN:
-            raise RefusedError("job_not_running", f"job {job.id} is {job.state}; a drill needs a job that is RUNNING")
+            raise RefusedError(
+                "job_not_running",
+                f"job {job.id} is {job.state}; a drill needs a job that is RUNNING",
+            )
         world_size = job.spec.resources.world_size
         if not 0 <= rank < world_size:
-            raise RefusedError("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {world_size - 1}, not {rank}")
+            raise RefusedError(
+                "rank_out_of_range",
+                f"rank: job {job.id} has ranks 0 to {world_size - 1}, not {rank}",
+            )
         if fault == "corrupt_checkpoint":
             self._protect_newest_checkpoint(job)
         try:
@@ -63,16 +69,30 @@ class DrillService(ScopedService):
             raise RefusedError("drill_not_possible", str(error)) from error
         source = attempt_source(job.attempt)
         self._jobs.note(
-            job, JobEvent(job.id, self._clock.now(), str(EventReason.DRILL_INJECTED), done, source, attempt=job.attempt, rank=rank)
+            job,
+            JobEvent(
+                job.id,
+                self._clock.now(),
+                str(EventReason.DRILL_INJECTED),
+                done,
+                source,
+                attempt=job.attempt,
+                rank=rank,
+            ),
         )
         self.principal.audit(detail=f"drill {fault} on rank {rank}")  # instead of the job's answer
         self._wake.set()
         return done
 
     def _protect_newest_checkpoint(self, job: Job) -> None:
-        """Raise Refused if a drill would damage a needed or pinned checkpoint. Coordinators check the pin too, except those of 0.2."""
+        """Raise Refused if a drill would damage a needed or pinned checkpoint.
+
+        Coordinators check the pin too, except those of 0.2.
+        """
         checkpoints, _ = self._queries.checkpoints(job.id, NEWEST, None)
-        newest = next((checkpoint for checkpoint in checkpoints if checkpoint.problem is None), None)
+        newest = next(
+            (checkpoint for checkpoint in checkpoints if checkpoint.problem is None), None
+        )
         if newest is None:
             return
         self._references.refuse_damage(newest)

@@ -28,7 +28,9 @@ CURVES_S = 5.0
 class ReportService:
     """Expects jobs that the caller may view. Raises Unavailable."""
 
-    def __init__(self, store: SqlStore, costs: CostService, measurements: MeasurementReader) -> None:
+    def __init__(
+        self, store: SqlStore, costs: CostService, measurements: MeasurementReader
+    ) -> None:
         self._store = store
         self._costs = costs
         self._measure = measurements
@@ -38,10 +40,14 @@ class ReportService:
         """``limit``: the most members of a sweep. Raises Refused ``not_a_set``."""
         if job.set_state is None:
             raise RefusedError(
-                "not_a_set", f"job {job.id} is neither a sweep nor a study, so it has no report; try `keepstep usage {job.id}`"
+                "not_a_set",
+                f"job {job.id} is neither a sweep nor a study, so it has no report; "
+                f"try `keepstep usage {job.id}`",
             )
         found = self._of_sweep(job, limit) if job.spec.sweep else self._store.sets.findings(job.id)
-        found = found or build_findings("unknown" if job.state.final else "running", f"{job.message.rstrip('.')}.")
+        found = found or build_findings(
+            "unknown" if job.state.final else "running", f"{job.message.rstrip('.')}."
+        )
         found.setdefault("bars", [])  # release 0.2 stored none
         return Report(
             **found,
@@ -56,9 +62,15 @@ class ReportService:
     def _of_sweep(self, job: Job, limit: int) -> Findings:
         assert job.spec.sweep is not None
         metric = job.spec.sweep.metric
-        ranked = self._store.sets.ranked(job.id, metric is not None and metric.goal == "maximize", limit)
+        ranked = self._store.sets.ranked(
+            job.id, metric is not None and metric.goal == "maximize", limit
+        )
         try:
-            curves = self._calls.wait(self._curves, ranked[:CURVES], metric.name, limit_s=CURVES_S) if metric else {}
+            curves = (
+                self._calls.wait(self._curves, ranked[:CURVES], metric.name, limit_s=CURVES_S)
+                if metric
+                else {}
+            )
             notes = []
         except Exception as error:  # storage drivers raise anything
             curves, notes = {}, [f"The curves are missing, because storage cannot be read: {error}"]
@@ -67,24 +79,48 @@ class ReportService:
         return found | {"notes": [*found["notes"], *notes]}
 
     def _curves(self, best: Sequence[MemberObservation], metric: str) -> dict[str, TrialCurve]:
-        return {member.name: self._measure.curve(own, metric, POINTS) for member, own in best if own is not None}
+        return {
+            member.name: self._measure.curve(own, metric, POINTS)
+            for member, own in best
+            if own is not None
+        }
 
 
 def describe_max_cost(spec: JobSpec, nodes: KnownNodes, costs: CostService, now: float) -> str:
-    """Return in a sentence what a study costs if every trial runs into its time limit, on the dearest nodes that suit it."""
+    """Return in a sentence what a study costs if every trial runs into its time limit, on the
+    dearest nodes that suit it.
+    """
     assert spec.study is not None
     trials = [each.resources for each in plan_study_trials(spec).values()]
     hours = spec.study.minutes / 60
-    gpu_hours, node_hours = (hours * sum(each.nodes * (each.gpus_per_node if gpus else 1) for each in trials) for gpus in (True, False))
-    amount = f"{format_number(gpu_hours)} GPU hours" if gpu_hours else f"{format_number(node_hours)} node hours"
+    gpu_hours, node_hours = (
+        hours * sum(each.nodes * (each.gpus_per_node if gpus else 1) for each in trials)
+        for gpus in (True, False)
+    )
+    amount = (
+        f"{format_number(gpu_hours)} GPU hours"
+        if gpu_hours
+        else f"{format_number(node_hours)} node hours"
+    )
     rates = [
         [
-            costs.rate((HardwareShare(each.nodes * each.gpus_per_node, each.nodes * each.cpus_per_node, labels),), now)
+            costs.rate(
+                (
+                    HardwareShare(
+                        each.nodes * each.gpus_per_node, each.nodes * each.cpus_per_node, labels
+                    ),
+                ),
+                now,
+            )
             for labels in nodes.labels(each)
         ]
         for each in trials
     ]
     if all(own and not any(rate.missing for rate in own) for own in rates):
-        amount += f" or {format_money(hours * sum(max(rate.hourly or 0.0 for rate in own) for own in rates), costs.currency)}"
-    text = f"The study runs up to {len(trials)} trials, one after the other. Each ends after {spec.study.steps:,} steps"
+        hourly = sum(max(rate.hourly or 0.0 for rate in own) for own in rates)
+        amount += f" or {format_money(hours * hourly, costs.currency)}"
+    text = (
+        f"The study runs up to {len(trials)} trials, one after the other. "
+        f"Each ends after {spec.study.steps:,} steps"
+    )
     return f"{text} or {spec.study.minutes:g} min. Besides their starts, they cost at most {amount}"

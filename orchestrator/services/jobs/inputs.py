@@ -1,4 +1,6 @@
-"""Checks the inputs of a new job as far as the server can see them, and ties outputs of other jobs to their ids."""
+"""Checks the inputs of a new job as far as the server can see them, and ties outputs of other jobs
+to their ids.
+"""
 
 from __future__ import annotations
 
@@ -35,8 +37,13 @@ class InputChecks:
         self._one_machine = one_machine
         self._calls = BoundedExecutor(16)
 
-    def resolve_inputs(self, spec: JobSpec, queries: JobQueries, ownership: OwnershipService) -> JobSpec:
-        """Return the spec with the id and storage of each job whose output it names. Raises InvalidSpec, Unavailable."""
+    def resolve_inputs(
+        self, spec: JobSpec, queries: JobQueries, ownership: OwnershipService
+    ) -> JobSpec:
+        """Return the spec with the id and storage of each job whose output it names.
+
+        Raises InvalidSpec, Unavailable.
+        """
         inputs = dict(spec.inputs)
         problems = []
         for name, source in spec.inputs.items():
@@ -58,17 +65,23 @@ class InputChecks:
         if job is None:
             raise _UnusableInputError(explain_unknown_job(wanted.job, spec.project))
         if job.set_state is not None and not (job.spec.sweep and job.spec.sweep.metric):
-            raise _UnusableInputError(f"{job.kind} {job.id} has no best member, because it has no sweep.metric; name one of its members")
+            raise _UnusableInputError(
+                f"{job.kind} {job.id} has no best member, because it has no sweep.metric; "
+                "name one of its members"
+            )
         if not job.state.final:  # another attempt could store its outputs again
             return _require_awaited(wanted, job, spec)
         job = queries.results_of(job)
 
         def check() -> None:
             files = open_folder(storage_url(job.id, job.spec, self._roots)).child("outputs").files()
-            names = sorted(file.name.removesuffix(".json") for file in files if file.name.endswith(".json"))
+            names = sorted(
+                file.name.removesuffix(".json") for file in files if file.name.endswith(".json")
+            )
             if wanted.output not in names:
                 raise _UnusableInputError(
-                    f"job {job.id} ({job.state}) has stored no output {wanted.output!r}; it has {', '.join(names) or 'none'}"
+                    f"job {job.id} ({job.state}) has stored no output {wanted.output!r}; "
+                    f"it has {', '.join(names) or 'none'}"
                 )
 
         self._ask_storage(check)
@@ -76,12 +89,15 @@ class InputChecks:
 
     def _upload(self, upload_id: str, ownership: OwnershipService) -> None:
         if not ownership.may_use(upload_id):
-            raise _UnusableInputError(f"upload {upload_id} does not exist; `keepstep upload --list` shows yours")
+            raise _UnusableInputError(
+                f"upload {upload_id} does not exist; `keepstep upload --list` shows yours"
+            )
 
         def check() -> None:
             if not UploadStore(self._roots.uploads).get(upload_id).complete:
                 raise _UnusableInputError(
-                    f"upload {upload_id} is incomplete; run `keepstep upload` with the same folder again to finish it"
+                    f"upload {upload_id} is incomplete; "
+                    "run `keepstep upload` with the same folder again to finish it"
                 )
 
         self._ask_storage(check)
@@ -95,18 +111,28 @@ class InputChecks:
             raise Unavailable(f"storage: {error}") from error
 
     def _place(self, url: str, spec: JobSpec) -> None:
-        """Refuse only what is certainly missing. The nodes may have disks, routes and credentials that the server lacks."""
+        """Refuse only what is certainly missing.
+
+        The nodes may have disks, routes and credentials that the server lacks.
+        """
         path = local_path(url)
         if path is None and (problem := find_url_problem(url)) is not None:
             raise _UnusableInputError(problem)
         if path is None and any(name.startswith("AWS_") for name in (*spec.env, *spec.secrets)):
             return
         try:
-            missing = self._calls.wait(lambda: _lacks_object(url) if path is None else self._lacks_path(path), limit_s=ANSWER_S)
+            missing = self._calls.wait(
+                lambda: _lacks_object(url) if path is None else self._lacks_path(path),
+                limit_s=ANSWER_S,
+            )
         except Exception:
             return
         if missing:
-            remedy = "correct the URL" if path is None else "correct the path, or send a folder of your own machine with `keepstep upload`"
+            remedy = (
+                "correct the URL"
+                if path is None
+                else "correct the path, or send a folder of your own machine with `keepstep upload`"
+            )
             raise _UnusableInputError(f"{url} does not exist; {remedy}")
 
     def _lacks_path(self, path: Path) -> bool:
@@ -117,10 +143,18 @@ class InputChecks:
 
 def _require_awaited(wanted: JobOutput, job: Job, spec: JobSpec) -> JobOutput:
     if After(job=job.id) not in spec.after:
-        remedy = f"add `after: [{{job: {job.id}, state: succeeded}}]`, or run `keepstep wait {job.id}` first"
-        raise _UnusableInputError(f"job {job.id} is {job.state}, so its outputs are not final; {remedy}")
+        remedy = (
+            f"add `after: [{{job: {job.id}, state: succeeded}}]`, "
+            f"or run `keepstep wait {job.id}` first"
+        )
+        raise _UnusableInputError(
+            f"job {job.id} is {job.state}, so its outputs are not final; {remedy}"
+        )
     if wanted.output not in job.spec.outputs:
-        raise _UnusableInputError(f"job {job.id} will store no output {wanted.output!r}; it has {', '.join(job.spec.outputs) or 'none'}")
+        raise _UnusableInputError(
+            f"job {job.id} will store no output {wanted.output!r}; "
+            f"it has {', '.join(job.spec.outputs) or 'none'}"
+        )
     return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
 
 

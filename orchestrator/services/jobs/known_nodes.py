@@ -1,4 +1,7 @@
-"""Tells a submitter at once if no node can run the job. Reads the saved nodes, so a submit never waits for Ray."""
+"""Tells a submitter at once if no node can run the job.
+
+Reads the saved nodes, so a submit never waits for Ray.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +26,24 @@ class KnownNodes:
 
     def all(self) -> list[Node]:
         """Return the saved nodes, including those that have left."""
-        return [worker for record in self._store.nodes.records().values() for worker in record.workers]
+        return [
+            worker for record in self._store.nodes.records().values() for worker in record.workers
+        ]
 
     def labels(self, resources: Resources) -> set[tuple[tuple[str, str], ...]]:
         """Return the labels of each kind of node that could run a job."""
         pool = idle_pool(self.all())
-        return {tuple(sorted(pool.node(node).labels.items())) for node in pool.usable(node_requirements(resources), 1)}
+        return {
+            tuple(sorted(pool.node(node).labels.items()))
+            for node in pool.usable(node_requirements(resources), 1)
+        }
 
     def never_fit(self, resources: Resources) -> WaitExplanation | None:
-        """Return why the nodes cannot run a job; None if they can, or if the server has not seen any yet. Raises Unavailable."""
+        """Return why the nodes cannot run a job; None if they can, or if the server has not seen
+        any yet.
+
+        Raises Unavailable.
+        """
         (at, pool) = self._read
         now = self._clock.now()
         if abs(now - at) < FRESH_S and explain_unschedulable(resources, pool) is None:

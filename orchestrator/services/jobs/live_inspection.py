@@ -1,6 +1,7 @@
 """Looks into a running job: the stacks of its ranks, and commands beside them.
 
-The server keeps nothing about a command. Its id says where it runs, so that any server can pass on its input and output.
+The server keeps nothing about a command. Its id says where it runs, so that any server can pass on
+its input and output.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ LongText = Annotated[str, ValueLimits(4 << 20)]
 
 
 class LiveJobService:
-    """Acts for the principal of ``service``. Calls about an open command raise NotFound ``exec_not_found``."""
+    """Acts for the principal of ``service``.
+
+    Calls about an open command raise NotFound ``exec_not_found``.
+    """
 
     def __init__(self, service: JobService, groups: GroupBackend, clock: WallClock) -> None:
         self._service = service
@@ -39,35 +43,70 @@ class LiveJobService:
         self._clock = clock
 
     def stacks(self, ref: str) -> dict[str, list[int]]:
-        """Return each stack with the ranks that have it. Raises NotFound, Refused ``job_not_running``, ``ambiguous_name``."""
+        """Return each stack with the ranks that have it.
+
+        Raises NotFound, Refused ``job_not_running``, ``ambiguous_name``.
+        """
         job = self._running(ref)
         merged = dict[str, list[int]]()
         with _translate_refusal(lambda why: RefusedError("job_not_running", why)):
-            stacks = validate_response(dict[int, LongText], self._groups.stacks(job.id, job.attempt))
+            stacks = validate_response(
+                dict[int, LongText], self._groups.stacks(job.id, job.attempt)
+            )
             for rank, text in sorted(stacks.items()):
                 merged.setdefault(text, []).append(rank)
         return merged
 
-    def open(self, ref: str, rank: int, command: Sequence[str], terminal: Terminal | None) -> tuple[Job, str]:
-        """Record a command, and return the job and the command's id. It starts with the first ``read`` or ``write``.
+    def open(
+        self, ref: str, rank: int, command: Sequence[str], terminal: Terminal | None
+    ) -> tuple[Job, str]:
+        """Record a command, and return the job and the command's id.
 
-        Raises like ``stacks``, and Refused ``rank_out_of_range``, ``exec_not_possible``."""
+        It starts with the first ``read`` or ``write``. Raises like ``stacks``, and Refused
+        ``rank_out_of_range``, ``exec_not_possible``.
+        """
         job = self._running(ref)
         token = secrets.token_hex(16)
         if rank >= job.spec.resources.world_size:
-            raise RefusedError("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, not {rank}")
+            raise RefusedError(
+                "rank_out_of_range",
+                f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, "
+                f"not {rank}",
+            )
         by_admin = self._service.principal.may(Permission.ADMINISTER)
         with _translate_refusal(lambda why: RefusedError("exec_not_possible", why)):
-            answer = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin))
+            answer = self._groups.open_exec(
+                job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin)
+            )
             node, masked = validate_response(tuple[int, LongText], answer)
             # The event and the audit log show it as the user's.
             if not _is_masked_form(shlex.split(masked), command):
-                raise ValueError("the job answered with another command than yours, so KeepStep did not start it")
-        what = f"ran a command beside rank {rank}: {masked[:RECORDED]}" if command else f"opened a shell beside rank {rank}"
-        text = f"{self._service.principal.who} {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
-        self._service.note(job, JobEvent(job.id, self._clock.now(), str(EventReason.EXEC_STARTED), text, attempt=job.attempt, rank=rank))
+                raise ValueError(
+                    "the job answered with another command than yours, so KeepStep did not start it"
+                )
+        what = (
+            f"ran a command beside rank {rank}: {masked[:RECORDED]}"
+            if command
+            else f"opened a shell beside rank {rank}"
+        )
+        text = f"{self._service.principal.who} {what}" + (
+            f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else ""
+        )
+        self._service.note(
+            job,
+            JobEvent(
+                job.id,
+                self._clock.now(),
+                str(EventReason.EXEC_STARTED),
+                text,
+                attempt=job.attempt,
+                rank=rank,
+            ),
+        )
         self._service.principal.audit(
-            detail=f"{self._service.principal.who} ran a command beside rank {rank}: {masked}" if command else text
+            detail=f"{self._service.principal.who} ran a command beside rank {rank}: {masked}"
+            if command
+            else text
         )
         return job, f"{job.attempt}-{node}-{token}"
 
@@ -83,28 +122,38 @@ class LiveJobService:
     def end(self, ref: str, exec_id: str) -> None:
         self._call(None, ref, exec_id, "end_exec")
 
-    def _call(self, answer_type: type | None, ref: str, exec_id: str, method: str, *arguments: object) -> Any:
+    def _call(
+        self, answer_type: type | None, ref: str, exec_id: str, method: str, *arguments: object
+    ) -> Any:
         job = self._service.job(ref)
         place = _EXEC_ID.fullmatch(exec_id)
         if place is None:
             raise NotFoundError(
-                "exec_not_found", f"job {job.id} has no command with the id {exec_id!r}; use the id that you got at its start"
+                "exec_not_found",
+                f"job {job.id} has no command with the id {exec_id!r}; "
+                "use the id that you got at its start",
             )
         with _translate_refusal(lambda why: NotFoundError("exec_not_found", why)):
-            answer = self._groups.call_exec(job.id, int(place[1]), int(place[2]), method, place[3], *arguments)
+            answer = self._groups.call_exec(
+                job.id, int(place[1]), int(place[2]), method, place[3], *arguments
+            )
             return answer_type and validate_response(answer_type, answer)
 
     def _running(self, ref: str) -> Job:
         job = require_ranks(self._service.one(ref))
         if job.state not in _WITH_RANKS:
             raise RefusedError(
-                "job_not_running", f"job {job.id} is {job.state}, so it has no running ranks; `keepstep get {job.id}` says why"
+                "job_not_running",
+                f"job {job.id} is {job.state}, so it has no running ranks; "
+                f"`keepstep get {job.id}` says why",
             )
         return job
 
 
 def _is_masked_form(masked: Sequence[str], command: Sequence[str]) -> bool:
-    """Return whether each masked argument consists of stars and characters of the real one, in their order."""
+    """Return whether each masked argument consists of stars and characters of the real one, in
+    their order.
+    """
     for shown, argument in zip_longest(masked, command, fillvalue=""):
         remaining = iter(escape_text(argument))
         if not all(character in remaining for character in shown.replace("*", "")):

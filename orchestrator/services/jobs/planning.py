@@ -40,9 +40,9 @@ class JobPlanner(ScopedService):
         self._planning = threading.Lock()
 
     def plan(self, spec: JobSpec) -> JobPlacement | WaitExplanation:
-        """Return where a job would run if it were submitted now, or why it would wait. Changes nothing.
+        """Return where a job would run if it were submitted now, or why it would wait.
 
-        Raises InvalidSpec, Refused ``storage_unusable``.
+        Changes nothing. Raises InvalidSpec, Refused ``storage_unusable``.
         """
         spec = self._validator.admit(spec)
         world = self._observer.world(None)
@@ -51,12 +51,23 @@ class JobPlanner(ScopedService):
         # The observer reads none while no job is active.
         world = replace(world, rules=replace(world.rules, projects=projects))
         world = apply_cordons(with_newest_reports(world), self._store.nodes.records(), now)
-        new = initialize_job(new_job(PLANNED_JOB_ID, split_secret_values(spec)[0], now, project=spec.project), None)
-        if spec.after and (new := chains.decide_chained_job(new, self._store.sets.parents([new]), now).job).chain.awaits:
+        new = initialize_job(
+            new_job(PLANNED_JOB_ID, split_secret_values(spec)[0], now, project=spec.project), None
+        )
+        if (
+            spec.after
+            and (
+                new := chains.decide_chained_job(new, self._store.sets.parents([new]), now).job
+            ).chain.awaits
+        ):
             return WaitExplanation(Reason(new.reason), new.message)
         held = find_hold(new, {}, projects, now)
         if held:
-            return WaitExplanation(held.reason, f"it would be suspended, because {held.why}; {held.remedy}")
+            return WaitExplanation(
+                held.reason, f"it would be suspended, because {held.why}; {held.remedy}"
+            )
         # This only computes, so several at once would just slow other requests.
         with self._planning:
-            return decide_queue(world, [*filter(is_waiting_for_nodes, world.jobs), new], now).answers[new.id]
+            return decide_queue(
+                world, [*filter(is_waiting_for_nodes, world.jobs), new], now
+            ).answers[new.id]

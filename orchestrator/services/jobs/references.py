@@ -39,14 +39,23 @@ NAMED = 3  # further jobs in a refusal
 
 # The reason and the remedy.
 _REFUSALS = {
-    ReferenceKind.START_FROM: ("{} still needs it to start from", "try again when that job has saved a checkpoint or ended"),
+    ReferenceKind.START_FROM: (
+        "{} still needs it to start from",
+        "try again when that job has saved a checkpoint or ended",
+    ),
     ReferenceKind.INPUT: ("it is an input of {}", "try again when that job has ended"),
-    ReferenceKind.STORAGE: ("its folder contains the checkpoint.storage of {}", "delete that job first"),
+    ReferenceKind.STORAGE: (
+        "its folder contains the checkpoint.storage of {}",
+        "delete that job first",
+    ),
 }
 
 
 class DataReferences(ScopedService):
-    """Every method can raise Unavailable. Those that ask about needed data raise Refused ``checkpoint_in_use`` or ``input_in_use``."""
+    """Every method can raise Unavailable.
+
+    Those that ask about needed data raise Refused ``checkpoint_in_use`` or ``input_in_use``.
+    """
 
     def __init__(self, store: SqlStore, roots: StorageLayout) -> None:
         self._store = store
@@ -54,7 +63,9 @@ class DataReferences(ScopedService):
         self._calls = BoundedExecutor(64)
 
     def resolve_paths(self, paths: Iterable[tuple[ReferenceKind, str]]) -> set[DataReference]:
-        """Return a reference for each job, upload or bundle that one of the paths leads into or through."""
+        """Return a reference for each job, upload or bundle that one of the paths leads into or
+        through.
+        """
         references: set[DataReference] = set()
         for kind, url in paths:
             try:
@@ -62,11 +73,15 @@ class DataReferences(ScopedService):
             except TimeoutError as error:
                 # The path may be another project's.
                 _log.warning("storage: %s does not respond: %s", url, error)
-                raise Unavailable(f"storage: a path in a job's {kind} does not respond; the server's log names it") from error
+                raise Unavailable(
+                    f"storage: a path in a job's {kind} does not respond; the server's log names it"
+                ) from error
         return references
 
     def _resolve_path(self, kind: ReferenceKind, url: str) -> set[DataReference]:
-        return {reference for place in _trace_path(url) for reference in self._find_sources(kind, place)}
+        return {
+            reference for place in _trace_path(url) for reference in self._find_sources(kind, place)
+        }
 
     def _find_sources(self, kind: ReferenceKind, place: str) -> Iterator[DataReference]:
         names = _split_below(place, self._roots.uploads)
@@ -84,23 +99,35 @@ class DataReferences(ScopedService):
                 yield DataReference(kind, owner.id, _find_checkpoint(kind, names))
 
     def refuse_nested_storage(self, spec: JobSpec) -> None:
-        """Raise InvalidSpec if the job would store its files inside the folder of another job or an upload."""
-        storages = [(kind, url) for kind, url in list_paths(spec, None) if kind is ReferenceKind.STORAGE]
+        """Raise InvalidSpec if the job would store its files inside the folder of another job or an
+        upload.
+        """
+        storages = [
+            (kind, url) for kind, url in list_paths(spec, None) if kind is ReferenceKind.STORAGE
+        ]
         nested = self.resolve_paths(storages)
         if nested:
             source = min(reference.source for reference in nested)
-            text = f"is inside the folder of {source}, and would be deleted with it; choose a place outside that folder"
+            text = (
+                f"is inside the folder of {source}, and would be deleted with it; "
+                "choose a place outside that folder"
+            )
             raise InvalidSpecError(FieldError("checkpoint.storage", text))
 
     def begin_job_deletion(self, job_id: str, now: float) -> None:
-        """Mark a job as being deleted. Also raises Refused ``checkpoint_pinned``, ``member_in_use``."""
+        """Mark a job as being deleted.
+
+        Also raises Refused ``checkpoint_pinned``, ``member_in_use``.
+        """
         self._backfill()
         self._refuse(f"delete job {job_id}", self._store.begin_delete(job_id, now))
 
     def begin_upload_deletion(self, upload_id: str) -> None:
         """Close an upload to new jobs, until ``reopen_upload``."""
         self._backfill()
-        self._refuse(f"delete upload {upload_id}", self._store.references.begin_upload_deletion(upload_id))
+        self._refuse(
+            f"delete upload {upload_id}", self._store.references.begin_upload_deletion(upload_id)
+        )
 
     def reopen_upload(self, upload_id: str) -> None:
         """Let new jobs use an upload that was sent again after its deletion."""
@@ -115,7 +142,9 @@ class DataReferences(ScopedService):
     def refuse_damage(self, checkpoint: TrackedCheckpoint) -> None:
         """Refuse a drill on a checkpoint that a job needs."""
         self._backfill()
-        dependents = self._store.references.find_checkpoint_dependents(checkpoint.job_id, checkpoint.url)
+        dependents = self._store.references.find_checkpoint_dependents(
+            checkpoint.job_id, checkpoint.url
+        )
         self._refuse(f"damage the checkpoint of step {checkpoint.step}", dependents)
 
     def list_needed_sources(self) -> set[str]:
@@ -124,7 +153,10 @@ class DataReferences(ScopedService):
         return self._store.references.list_needed_sources()
 
     def _backfill(self) -> None:
-        """Record the references of jobs from older versions. Their servers may still add jobs after the database is upgraded."""
+        """Record the references of jobs from older versions.
+
+        Their servers may still add jobs after the database is upgraded.
+        """
         table = self._store.references
         job_ids = table.list_unrecorded()
         resolve_storage = cache(self._resolve_old_storage)  # many jobs share one, and it may hang
@@ -132,7 +164,9 @@ class DataReferences(ScopedService):
             jobs = table.read_definitions(job_ids[first : first + BATCH])
             table.record({job.id: self._find_references(job, resolve_storage) for job in jobs})
 
-    def _find_references(self, job: JobDefinition, resolve_storage: Callable[[str], set[DataReference]]) -> set[DataReference]:
+    def _find_references(
+        self, job: JobDefinition, resolve_storage: Callable[[str], set[DataReference]]
+    ) -> set[DataReference]:
         """Of its paths, an ended job needs only its storage and a checkpoint in a bundle."""
         references = set(list_named_references(job.spec, job.origin))
         for kind, url in list_paths(job.spec, job.origin):
@@ -143,7 +177,10 @@ class DataReferences(ScopedService):
         return references
 
     def _resolve_old_storage(self, url: str) -> set[DataReference]:
-        """If an ended job's storage hangs, keep the jobs whose ids are in its path. A mount that is gone must not block all deletions."""
+        """If an ended job's storage hangs, keep the jobs whose ids are in its path.
+
+        A mount that is gone must not block all deletions.
+        """
         try:
             return self.acting_for(SERVER).resolve_paths([(ReferenceKind.STORAGE, url)])
         except Unavailable as error:
@@ -175,22 +212,31 @@ def _explain_need(kind: ReferenceKind, visible: Sequence[DependentJob]) -> str:
 
 
 def _find_checkpoint(kind: ReferenceKind, names: list[str]) -> str:
-    """Return the ``checkpoint`` of a reference to the place that ``names`` lead to from a job's folder."""
+    """Return the ``checkpoint`` of a reference to the place that ``names`` lead to from a job's
+    folder.
+    """
     if kind is ReferenceKind.INPUT and names in ([], [FOLDER]):
         return ALL_CHECKPOINTS
-    in_checkpoint = len(names) > 1 and names[0] == FOLDER and parse_folder_name(names[1]) is not None
+    in_checkpoint = (
+        len(names) > 1 and names[0] == FOLDER and parse_folder_name(names[1]) is not None
+    )
     return names[1] if in_checkpoint else ""
 
 
 def _split_below(place: str, folder: str) -> list[str] | None:
-    """Return the names that lead from ``folder`` down to the canonical ``place``; None if that is outside."""
+    """Return the names that lead from ``folder`` down to the canonical ``place``; None if that is
+    outside.
+    """
     above = _trace_path(folder)[-1].split("/")
     names = place.split("/")
     return names[len(above) :] if names[: len(above)] == above else None
 
 
 def _trace_path(url: str) -> list[str]:
-    """Return the canonical place of each symbolic link on the way to ``url``, then that of its end. The path needs them all."""
+    """Return the canonical place of each symbolic link on the way to ``url``, then that of its end.
+
+    The path needs them all.
+    """
     path = local_path(url)
     if path is None:
         return [normalize_bucket_url(url)]

@@ -1,8 +1,11 @@
-"""Deletes ended jobs after ``keep_days``, code bundles that no job uses, and abandoned uploads. Also finishes interrupted deletions.
+"""Deletes ended jobs after ``keep_days``, code bundles that no job uses, and abandoned uploads.
+
+Also finishes interrupted deletions.
 
 - Only the leading server deletes. Whatever fails is tried again every ``INTERVAL_S``.
 - Jobs are deleted like with ``keepstep delete``, so a pinned checkpoint or a reference keeps a job.
-- A bundle stays for ``UNUSED_S`` after its last upload or check, because its job may not be submitted yet.
+- A bundle stays for ``UNUSED_S`` after its last upload or check, because its job may not be
+  submitted yet.
 """
 
 from __future__ import annotations
@@ -31,7 +34,10 @@ BATCH = 500  # jobs deleted per run
 
 
 class RetentionLoop:
-    """``keep_days``: None keeps ended jobs forever. ``leads`` returns whether this server is the leader."""
+    """``keep_days``: None keeps ended jobs forever.
+
+    ``leads`` returns whether this server is the leader.
+    """
 
     def __init__(
         self,
@@ -73,7 +79,9 @@ class RetentionLoop:
             if sha not in list_needed() and self._bundles.remove_older(sha, now - UNUSED_S):
                 self._store.projects.forget([sha])
                 _log.info("removed bundle %s, which no job uses", sha)
-        self._store.projects.forget(self._uploads.remove_incomplete(now - ABANDONED_S, list_needed()))
+        self._store.projects.forget(
+            self._uploads.remove_incomplete(now - ABANDONED_S, list_needed())
+        )
 
     def _delete_jobs(self, ids: list[str], why: str) -> None:
         for job_id in ids:
@@ -97,6 +105,11 @@ class RetentionLoop:
             try:
                 self.once()
             except (Unavailable, OSError) as error:
-                _log.warning("deleting old jobs and bundles failed; KeepStep tries again in 10 minutes: %s", error)
+                _log.warning(
+                    "deleting old jobs and bundles failed; KeepStep tries again in 10 minutes: %s",
+                    error,
+                )
             except Exception:
-                _log.exception("deleting old jobs and bundles failed; KeepStep tries again in 10 minutes")
+                _log.exception(
+                    "deleting old jobs and bundles failed; KeepStep tries again in 10 minutes"
+                )

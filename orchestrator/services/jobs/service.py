@@ -19,7 +19,12 @@ from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.access.permissions import Permission
-from orchestrator.core.lifecycle.allowed_requests import REFUSALS, JobVerb, VerbEffect, find_verb_effect
+from orchestrator.core.lifecycle.allowed_requests import (
+    REFUSALS,
+    JobVerb,
+    VerbEffect,
+    find_verb_effect,
+)
 from orchestrator.core.lifecycle.transitions import job_grace_s
 from orchestrator.core.model.cost_limits import CostLimit
 from orchestrator.core.model.entities import Job, JobEvent
@@ -27,7 +32,13 @@ from orchestrator.core.model.holds import find_hold
 from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.spec.changes import LIVE_FIELDS, with_live_changes
 from orchestrator.core.spec.job_spec import JOB_ID
-from orchestrator.errors import ForbiddenError, Locked, NotFoundError, RefusedError, VersionConflictError
+from orchestrator.errors import (
+    ForbiddenError,
+    Locked,
+    NotFoundError,
+    RefusedError,
+    VersionConflictError,
+)
 from orchestrator.ports import WallClock
 from orchestrator.principal import SERVER, ScopedService
 from orchestrator.services.event_log import log_events
@@ -70,15 +81,21 @@ class JobService(ScopedService):
     def job(self, ref: str) -> Job:
         """Return the job with this id, else the newest job with this name; active jobs win.
 
-        Raises NotFound ``job_not_found``, Refused ``ambiguous_name`` if several projects have the name."""
+        Raises NotFound ``job_not_found``, Refused ``ambiguous_name`` if several projects have the
+        name.
+        """
         job = self._queries.job(ref)
         if job is None:
-            raise NotFoundError("job_not_found", f"no job has the id or name {ref!r}; `keepstep ls` lists them")
+            raise NotFoundError(
+                "job_not_found", f"no job has the id or name {ref!r}; `keepstep ls` lists them"
+            )
         return job
 
     def cancel(self, ref: str, grace_s: float | None = None, force: bool = False) -> Job:
-        """Cancel a job. ``force``: kill its ranks at once, and skip the final checkpoint. If it is already being cancelled, this can only
-        shorten the grace period or add ``force``.
+        """Cancel a job.
+
+        ``force``: kill its ranks at once, and skip the final checkpoint. If it is already being
+        cancelled, this can only shorten the grace period or add ``force``.
 
         Raises NotFound, Refused ``job_is_final`` (SUCCEEDED, FAILED) or ``ambiguous_name``.
         """
@@ -88,12 +105,20 @@ class JobService(ScopedService):
         def wanted(job: Job) -> tuple[Job, str]:
             asked = job.desired is DesiredJobState.CANCEL
             if force and not job.state.final:
-                text = "its study stops it at the target" if job.is_at_target else f"{who} cancelled the job without a final checkpoint"
+                text = (
+                    "its study stops it at the target"
+                    if job.is_at_target
+                    else f"{who} cancelled the job without a final checkpoint"
+                )
                 return replace(job, desired=DesiredJobState.CANCEL, grace_s=0.0, forced=True), text
             known_s = job_grace_s(job, self._queries.attempt(job.id, job.attempt))
             if asked and (job.state.final or grace_s is None or grace_s >= known_s):
                 return job, ""
-            text = f"{who} shortened the grace period to {grace_s:g} s" if asked else f"{who} cancelled the job"
+            text = (
+                f"{who} shortened the grace period to {grace_s:g} s"
+                if asked
+                else f"{who} cancelled the job"
+            )
             return replace(job, desired=DesiredJobState.CANCEL, grace_s=grace_s), text
 
         job = self._intend(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, wanted)
@@ -102,48 +127,77 @@ class JobService(ScopedService):
         return job
 
     def suspend(self, ref: str) -> Job:
-        """Save a job's state and free its nodes until ``resume``. If an operator suspends another user's job, only operators resume it.
+        """Save a job's state and free its nodes until ``resume``.
 
-        Raises NotFound, Refused ``job_is_final``, ``job_is_cancelling``, ``ambiguous_name``.
+        If an operator suspends another user's job, only operators resume it. Raises NotFound,
+        Refused ``job_is_final``, ``job_is_cancelling``, ``ambiguous_name``.
         """
 
         def wanted(job: Job) -> tuple[Job, str]:
             if self._is_operator and self.principal.user != job.user:
                 job = replace(job, suspended_by=self.principal.user)
-            return replace(job, desired=DesiredJobState.SUSPEND), f"{self.principal.who} suspended the job"
+            return replace(
+                job, desired=DesiredJobState.SUSPEND
+            ), f"{self.principal.who} suspended the job"
 
         return self._intend(ref, JobVerb.SUSPEND, Reason.SUSPEND_REQUESTED, wanted)
 
     def resume(self, ref: str) -> Job:
-        """Put a job back into the queue that is suspended, or pauses after a lost attempt. One that is still being suspended follows when
-        that is done. Raises like ``suspend``, Forbidden, and Refused ``job_is_held``."""
+        """Put a job back into the queue that is suspended, or pauses after a lost attempt.
+
+        One that is still being suspended follows when
+        that is done. Raises like ``suspend``, Forbidden, and Refused ``job_is_held``.
+        """
 
         def wanted(job: Job) -> tuple[Job, str]:
             self.respect_suspension(job, job.suspended_by, JobVerb.RESUME)
-            if job.state is JobState.SUSPENDED and job.desired is DesiredJobState.RUN and self._is_held(job):
-                raise RefusedError("job_is_held", f"job {job.id} cannot resume: it is {job.message}")
+            if (
+                job.state is JobState.SUSPENDED
+                and job.desired is DesiredJobState.RUN
+                and self._is_held(job)
+            ):
+                raise RefusedError(
+                    "job_is_held", f"job {job.id} cannot resume: it is {job.message}"
+                )
             job = replace(job, turn=replace(job.turn, retry_at=None))
-            return replace(job, desired=DesiredJobState.RUN, suspended_by=None), f"{self.principal.who} resumed the job"
+            return replace(
+                job, desired=DesiredJobState.RUN, suspended_by=None
+            ), f"{self.principal.who} resumed the job"
 
         return self._intend(ref, JobVerb.RESUME, EventReason.RESUME_REQUESTED, wanted)
 
     @property
     def _is_operator(self) -> bool:
-        """KeepStep itself does not count: it suspends and resumes trials for the owner of a study."""
+        """KeepStep itself does not count: it suspends and resumes trials for the owner of
+        a study.
+        """
         return self.principal != SERVER and self.principal.may(Permission.OPERATE)
 
     def respect_suspension(self, job: Job, operator: str | None, verb: JobVerb) -> None:
         """Raise Forbidden if an operator suspended the job, and the principal is not one."""
         if operator is not None and not self._is_operator:
-            raise ForbiddenError(f"a suspension by {operator} applies to {job.kind} {job.id}; ask an operator or an admin to {verb} it")
+            raise ForbiddenError(
+                f"a suspension by {operator} applies to {job.kind} {job.id}; "
+                f"ask an operator or an admin to {verb} it"
+            )
 
     def _is_held(self, job: Job) -> bool:
-        return find_hold(job, {one.id: one for one in self._store.sets.open()}, self._store.projects.all(), self._clock.now()) is not None
+        return (
+            find_hold(
+                job,
+                {one.id: one for one in self._store.sets.open()},
+                self._store.projects.all(),
+                self._clock.now(),
+            )
+            is not None
+        )
 
     def set_max_cost(self, ref: str, amount: float | None) -> Job:
-        """Change or remove the cost limit of a job or set. A job that the old one has stopped then resumes.
+        """Change or remove the cost limit of a job or set.
 
-        Raises NotFound, InvalidSpec, Refused ``job_is_final``, ``job_is_cancelling``, ``limit_already_spent``, ``ambiguous_name``."""
+        A job that the old one has stopped then resumes. Raises NotFound, InvalidSpec, Refused
+        ``job_is_final``, ``job_is_cancelling``, ``limit_already_spent``, ``ambiguous_name``.
+        """
         for _ in range(_TRIES):
             require_verb_allowed(JobVerb.SUSPEND, job := self.one(ref))
             if amount is not None:
@@ -152,11 +206,21 @@ class JobService(ScopedService):
                 spent = costs.sum_by_job([job.id])[job.id].cost() or 0.0
                 old = job.cost_limit
                 if old is not None and old.reached and amount <= max(spent, old.amount):
-                    text = f"job {job.id} has reached its limit of {old.amount:g}, and has cost {format_money(spent, self._costs.currency)}"
-                    raise RefusedError("limit_already_spent", f"{text}; give more than both", "max_cost")
-            text = f"{self.principal.who} set max_cost to {'none' if amount is None else format_money(amount, self._costs.currency)}"
+                    text = (
+                        f"job {job.id} has reached its limit of {old.amount:g}, "
+                        f"and has cost {format_money(spent, self._costs.currency)}"
+                    )
+                    raise RefusedError(
+                        "limit_already_spent", f"{text}; give more than both", "max_cost"
+                    )
+            text = (
+                f"{self.principal.who} set max_cost to "
+                f"{'none' if amount is None else format_money(amount, self._costs.currency)}"
+            )
             event = JobEvent(job.id, self._clock.now(), str(EventReason.COST_LIMIT_CHANGED), text)
-            saved = self._store.limits.save(job, None if amount is None else CostLimit(amount), [event])
+            saved = self._store.limits.save(
+                job, None if amount is None else CostLimit(amount), [event]
+            )
             if saved:
                 self.principal.audit(detail=text)
                 log_events(event)
@@ -165,9 +229,11 @@ class JobService(ScopedService):
         raise VersionConflictError(f"job {ref} kept changing")
 
     def make_preemptible(self, ref: str) -> Job:
-        """Set ``preemptible: true`` in the spec of a job, or of a set and its active members, so that they may borrow GPUs.
+        """Set ``preemptible: true`` in the spec of a job, or of a set and its active members, so
+        that they may borrow GPUs.
 
-        There is no way back, because a borrower could then keep another project's quota. Raises like ``suspend``.
+        There is no way back, because a borrower could then keep another project's quota. Raises
+        like ``suspend``.
         """
         text = f"{self.principal.who} made the job preemptible, so it may borrow GPUs"
 
@@ -177,14 +243,21 @@ class JobService(ScopedService):
         return self._change_with_members(ref, EventReason.MADE_PREEMPTIBLE, wanted)
 
     def change(self, ref: str, changes: Mapping[str, Any]) -> Job:
-        """Change budgets, priority or secrets of a job, or of a set and its active members. A job that pauses then tries at once.
+        """Change budgets, priority or secrets of a job, or of a set and its active members.
 
-        Raises like ``suspend``, InvalidSpec, Forbidden, Refused ``secrets_locked``."""
+        A job that pauses then tries at once. Raises like ``suspend``, InvalidSpec, Forbidden,
+        Refused ``secrets_locked``.
+        """
         found = self.one(ref)
         _, values = with_live_changes(found.spec, changes)
         if values and self.principal.user != found.user and not self.principal.is_admin:
-            raise ForbiddenError(f"only user {found.user} or an admin may change the secrets of job {found.id}")
-        shown = (f"{name} to {value if name in LIVE_FIELDS else 'a new value'}" for name, value in changes.items())
+            raise ForbiddenError(
+                f"only user {found.user} or an admin may change the secrets of job {found.id}"
+            )
+        shown = (
+            f"{name} to {value if name in LIVE_FIELDS else 'a new value'}"
+            for name, value in changes.items()
+        )
         text = f"{self.principal.who} set {', '.join(shown)}"
 
         def wanted(job: Job) -> tuple[Job, str]:
@@ -196,13 +269,24 @@ class JobService(ScopedService):
             self._change_with_members(found.id, EventReason.SPEC_CHANGED, wanted, values)
         except Locked as error:
             raise RefusedError(
-                "secrets_locked", f"the other secrets of job {found.id} cannot be decrypted: {error}; set all of them"
+                "secrets_locked",
+                f"the other secrets of job {found.id} cannot be decrypted: {error}; "
+                "set all of them",
             ) from error
         for warning in masking_warnings(values):
-            self.note(self.job(found.id), JobEvent(found.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning))
+            self.note(
+                self.job(found.id),
+                JobEvent(found.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning),
+            )
         return self.job(found.id)
 
-    def _change_with_members(self, ref: str, reason: EventReason, wanted: JobIntent, secrets: Mapping[str, str] | None = None) -> Job:
+    def _change_with_members(
+        self,
+        ref: str,
+        reason: EventReason,
+        wanted: JobIntent,
+        secrets: Mapping[str, str] | None = None,
+    ) -> Job:
         saved = self._intend(ref, JobVerb.SUSPEND, reason, wanted, secrets)
         if saved.set_state is not None:
             for member_id in self._queries.active_members(saved.id):
@@ -212,7 +296,12 @@ class JobService(ScopedService):
         return saved
 
     def _intend(
-        self, ref: str, verb: JobVerb, reason: Reason | EventReason, wanted: JobIntent, secrets: Mapping[str, str] | None = None
+        self,
+        ref: str,
+        verb: JobVerb,
+        reason: Reason | EventReason,
+        wanted: JobIntent,
+        secrets: Mapping[str, str] | None = None,
     ) -> Job:
         """Save what a user wants. ``secrets``: new values."""
         for _ in range(_TRIES):
@@ -221,10 +310,14 @@ class JobService(ScopedService):
             changed, text = wanted(job)
             if changed == job:
                 return job
-            event = JobEvent(job.id, self._clock.now(), str(reason), text, attempt=job.attempt or None)
+            event = JobEvent(
+                job.id, self._clock.now(), str(reason), text, attempt=job.attempt or None
+            )
             sealed = self._secrets.merge(job, job.spec.secrets, secrets) if secrets else None
             try:
-                saved = self._store.save_intent(changed, event, with_spec=changed.spec != job.spec, sealed=sealed)
+                saved = self._store.save_intent(
+                    changed, event, with_spec=changed.spec != job.spec, sealed=sealed
+                )
             except VersionConflictError:
                 continue
             self.principal.audit(detail=text)
@@ -237,7 +330,10 @@ class JobService(ScopedService):
         """Return the incident with this key. Raises NotFound ``incident_not_found``."""
         found = self._queries.incident(job_id, attempt, generation, number)
         if found is None:
-            text = f"job {job_id} has no incident in attempt {attempt}, generation {generation}; `keepstep incidents` lists them"
+            text = (
+                f"job {job_id} has no incident in attempt {attempt}, generation {generation}; "
+                "`keepstep incidents` lists them"
+            )
             raise NotFoundError("incident_not_found", text)
         return found
 
@@ -254,10 +350,17 @@ class JobService(ScopedService):
                 return
 
     def one(self, ref: str) -> Job:
-        """Return the job that an operation refers to. Raises Refused ``ambiguous_name`` if several active jobs share the name."""
+        """Return the job that an operation refers to.
+
+        Raises Refused ``ambiguous_name`` if several active jobs share the name.
+        """
         active = [] if JOB_ID.fullmatch(ref) else self._queries.active(ref)
         if len(active) > 1:
-            raise RefusedError("ambiguous_name", f"several active jobs have the name {ref!r}: {', '.join(active)}; use an id instead")
+            raise RefusedError(
+                "ambiguous_name",
+                f"several active jobs have the name {ref!r}: {', '.join(active)}; "
+                "use an id instead",
+            )
         return self.job(ref)
 
 
@@ -265,11 +368,17 @@ def require_verb_allowed(verb: JobVerb, job: Job) -> None:
     """Raises Refused if the job's state does not allow ``verb``."""
     found = find_verb_effect(verb, job)
     if not isinstance(found, VerbEffect):
-        raise RefusedError(found, f"job {job.id} is {job.state}, so {verb} is refused: {REFUSALS[found]}")
+        raise RefusedError(
+            found, f"job {job.id} is {job.state}, so {verb} is refused: {REFUSALS[found]}"
+        )
 
 
 def require_ranks(job: Job) -> Job:
     """Raises Refused ``job_not_running`` for a set."""
     if job.set_state is not None:
-        raise RefusedError("job_not_running", f"{job.kind} {job.id} has no ranks; choose a member from `keepstep ls --member-of {job.id}`")
+        raise RefusedError(
+            "job_not_running",
+            f"{job.kind} {job.id} has no ranks; "
+            f"choose a member from `keepstep ls --member-of {job.id}`",
+        )
     return job

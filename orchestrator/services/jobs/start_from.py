@@ -1,4 +1,7 @@
-"""Finds the checkpoint from which a new job starts. Never picks one that its job may remove while the new job waits."""
+"""Finds the checkpoint from which a new job starts.
+
+Never picks one that its job may remove while the new job waits.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +32,13 @@ class OriginResolver:
         self._inventory = inventory
 
     def find_retry_origin(self, parent: Job, step: int | None) -> Origin | None:
-        """Return the checkpoint of ``step``, or the newest intact one that NaN has not ruined. If there is none, return the one that
+        """Return the checkpoint of ``step``, or the newest intact one that NaN has not ruined.
+
+        If there is none, return the one that
         ``parent`` started from.
 
-        Raises NotFound ``checkpoint_not_found``, Refused ``checkpoint_damaged``, ``no_sound_checkpoint``.
+        Raises NotFound ``checkpoint_not_found``, Refused ``checkpoint_damaged``,
+        ``no_sound_checkpoint``.
         """
         self._inventory.refresh(parent)
         if step is not None:
@@ -45,27 +51,45 @@ class OriginResolver:
         found = self._newest(parent)
         intact = [checkpoint for checkpoint in found if checkpoint.problem is None]
         if not intact and (found or parent.checkpoint_step is not None):
-            text = f"all checkpoints of job {parent.id} are damaged or unreadable; to start from step 0, submit the job as a new one"
+            text = (
+                f"all checkpoints of job {parent.id} are damaged or unreadable; "
+                "to start from step 0, submit the job as a new one"
+            )
             raise RefusedError("no_sound_checkpoint", text)
         return find_newest_valid(parent, intact) or self._inherit_origin(parent)
 
     def _inherit_origin(self, parent: Job) -> Origin | None:
-        """Return the checkpoint that ``parent`` started from. Its reference ended with it, so that one may be pruned by now."""
+        """Return the checkpoint that ``parent`` started from.
+
+        Its reference ended with it, so that one may be pruned by now.
+        """
         origin = parent.origin
-        if origin and self._queries.job_names([origin.job_id]) and self._queries.checkpoint(origin.job_id, origin.step) is None:
-            text = f"job {parent.id} started from step {origin.step} of {origin.source}, which is removed by now; submit a new job"
+        if (
+            origin
+            and self._queries.job_names([origin.job_id])
+            and self._queries.checkpoint(origin.job_id, origin.step) is None
+        ):
+            text = (
+                f"job {parent.id} started from step {origin.step} of {origin.source}, "
+                "which is removed by now; submit a new job"
+            )
             raise RefusedError("no_sound_checkpoint", text)
         return origin
 
     def explain_skipped(self, source: Job) -> str:
-        """Return a remark if a start that names no step skips the newest intact checkpoint because of NaN."""
+        """Return a remark if a start that names no step skips the newest intact checkpoint because
+        of NaN.
+        """
         intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None]
         if intact and _is_ruined(source, intact[0]):
             return f", because NaN has ruined the newest state, of step {intact[0].step}"
         return ""
 
     def named(self, wanted: StartFrom, project: str) -> Origin:
-        """Return the checkpoint that ``start_from`` of a job in ``project`` refers to. Raises InvalidSpec."""
+        """Return the checkpoint that ``start_from`` of a job in ``project`` refers to.
+
+        Raises InvalidSpec.
+        """
         source = self._queries.job(wanted.job or "", project)
         if source is None:
             raise _refusal("job", explain_unknown_job(wanted.job or "", project))
@@ -83,11 +107,25 @@ class OriginResolver:
             if not _is_safe_from_pruning(source, known):
                 raise _refusal("step", explain_missing_pin(source.id, source.state, known.step))
             return _origin(known)
-        intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None and not _is_ruined(source, checkpoint)]
+        intact = [
+            checkpoint
+            for checkpoint in self._newest(source)
+            if checkpoint.problem is None and not _is_ruined(source, checkpoint)
+        ]
         if not intact:
-            other = f"; it started from step {source.origin.step} of {source.origin.source}" if source.origin is not None else ""
-            raise _refusal("job", f"job {source.id} has no intact checkpoint{other}; choose another job, or leave start_from out")
-        kept = next((checkpoint for checkpoint in intact if _is_safe_from_pruning(source, checkpoint)), None)
+            other = (
+                f"; it started from step {source.origin.step} of {source.origin.source}"
+                if source.origin is not None
+                else ""
+            )
+            raise _refusal(
+                "job",
+                f"job {source.id} has no intact checkpoint{other}; "
+                "choose another job, or leave start_from out",
+            )
+        kept = next(
+            (checkpoint for checkpoint in intact if _is_safe_from_pruning(source, checkpoint)), None
+        )
         if kept is None:
             raise _refusal("job", explain_missing_pin(source.id, source.state, intact[0].step))
         return _origin(kept)
@@ -98,26 +136,48 @@ class OriginResolver:
 
 def find_newest_valid(job: Job, checkpoints: Sequence[TrackedCheckpoint]) -> Origin | None:
     """Return the first of a job's checkpoints that is neither damaged nor ruined by NaN."""
-    return next((_origin(each) for each in checkpoints if each.problem is None and not _is_ruined(job, each)), None)
+    return next(
+        (
+            _origin(each)
+            for each in checkpoints
+            if each.problem is None and not _is_ruined(job, each)
+        ),
+        None,
+    )
 
 
-def find_origin_at_path(spec: JobSpec, project: Project, bundle_url: str | None, stored: StoredCheckpoints) -> Origin:
-    """Return the checkpoint at ``start_from.path``. The nodes verify its checksums when they read it. Raises InvalidSpec, Unavailable."""
+def find_origin_at_path(
+    spec: JobSpec, project: Project, bundle_url: str | None, stored: StoredCheckpoints
+) -> Origin:
+    """Return the checkpoint at ``start_from.path``.
+
+    The nodes verify its checksums when they read it. Raises InvalidSpec, Unavailable.
+    """
     assert spec.start_from is not None
     path = spec.start_from.path or ""
     url = path.rstrip("/") or "/"
     remedy = "The server and all nodes must be able to read it"
     if spec.start_from.in_working_dir:
         if bundle_url is None:
-            raise _refusal("path", f"{path} is relative, but the job has no working_dir; set working_dir, or use an absolute path or a URL")
+            raise _refusal(
+                "path",
+                f"{path} is relative, but the job has no working_dir; "
+                "set working_dir, or use an absolute path or a URL",
+            )
         url = f"{bundle_url}/{posixpath.normpath(path)}".removesuffix("/.")
         remedy = "It must be inside working_dir, and no ignore rule may leave it out of the upload"
     try:
         is_local = local_path(url) is not None and not spec.start_from.in_working_dir
         user = find_file_user(project) if is_local else None
-        return Origin("", url, stored.inspect(url, None if spec.roles else spec.resources.world_size, user))
+        return Origin(
+            "", url, stored.inspect(url, None if spec.roles else spec.resources.world_size, user)
+        )
     except FileNotFoundError:
-        raise _refusal("path", f"no checkpoint found at {path}. Name a .tar file, or a folder with a manifest.json. {remedy}") from None
+        raise _refusal(
+            "path",
+            f"no checkpoint found at {path}. Name a .tar file, or a folder with a manifest.json. "
+            f"{remedy}",
+        ) from None
     except (ValueError, PermissionError) as error:
         raise _refusal("path", f"cannot start from {path}: {error}") from error
 
@@ -127,12 +187,18 @@ def _origin(checkpoint: TrackedCheckpoint) -> Origin:
 
 
 def _is_ruined(job: Job, checkpoint: TrackedCheckpoint) -> bool:
-    """Return whether it is useless to train on from this checkpoint. Metrics alone count only if the job has declared NaN an error."""
+    """Return whether it is useless to train on from this checkpoint.
+
+    Metrics alone count only if the job has declared NaN an error.
+    """
     return checkpoint.ruined or (job.spec.restart.stop_on_nan and not checkpoint.finite)
 
 
 def _is_safe_from_pruning(source: Job, checkpoint: TrackedCheckpoint) -> bool:
-    """Return whether the checkpoint is safe from removal. Active jobs remove old checkpoints that are not pinned."""
+    """Return whether the checkpoint is safe from removal.
+
+    Active jobs remove old checkpoints that are not pinned.
+    """
     return source.state.final or checkpoint.pinned_at is not None
 
 
@@ -141,7 +207,10 @@ def _refusal(field: str, message: str) -> InvalidSpecError:
 
 
 def explain_no_checkpoint(job: Job, step: int) -> str:
-    return f"job {job.id} has no checkpoint of step {step}; run `keepstep checkpoints {job.id}` to list them"
+    return (
+        f"job {job.id} has no checkpoint of step {step}; "
+        f"run `keepstep checkpoints {job.id}` to list them"
+    )
 
 
 def _explain_damage(known: TrackedCheckpoint) -> str:

@@ -80,9 +80,15 @@ class SubmissionService(ScopedService):
     def _origins(self) -> OriginResolver:
         return OriginResolver(self._queries, self._inventory)
 
-    def submit(self, spec: JobSpec, idempotency_key: str | None, body_hash: str) -> tuple[Job, bool]:
-        """Create a job, or find the one that the same key created before. Return it and whether it is new. ``body_hash``: of the spec
-        without secret values. Raises KeyReused, InvalidSpec, Refused ``bundle_not_found``, ``storage_unusable``, ``secrets_locked``."""
+    def submit(
+        self, spec: JobSpec, idempotency_key: str | None, body_hash: str
+    ) -> tuple[Job, bool]:
+        """Create a job, or find the one that the same key created before.
+
+        Return it and whether it is new. ``body_hash``: of the spec
+        without secret values. Raises KeyReused, InvalidSpec, Refused ``bundle_not_found``,
+        ``storage_unusable``, ``secrets_locked``.
+        """
         chosen = list_unset_fields(spec)
         spec = self._validator.admit(spec)
         origin = self._validator.starts_from(spec, planning=False)
@@ -96,21 +102,44 @@ class SubmissionService(ScopedService):
         if is_latest and origin and origin.job_id and (source := self._queries.job(origin.job_id)):
             where += self._origins.explain_skipped(source)
         caveat = self._validator.caveat(spec)
-        event = JobEvent(job.id, now, str(Reason.SUBMITTED), f"submitted as {job.name!r}{where}" + (f". {caveat}" if caveat else ""))
-        return self._add(initialize_job(job, None), event, idempotency_key, body_hash, self._secrets.seal(values), values)
+        event = JobEvent(
+            job.id,
+            now,
+            str(Reason.SUBMITTED),
+            f"submitted as {job.name!r}{where}" + (f". {caveat}" if caveat else ""),
+        )
+        return self._add(
+            initialize_job(job, None),
+            event,
+            idempotency_key,
+            body_hash,
+            self._secrets.seal(values),
+            values,
+        )
 
     def retry(
-        self, ref: str, step: int | None = None, idempotency_key: str | None = None, changes: Mapping[str, Any] | None = None
+        self,
+        ref: str,
+        step: int | None = None,
+        idempotency_key: str | None = None,
+        changes: Mapping[str, Any] | None = None,
     ) -> tuple[Job, bool]:
-        """Create a job with the spec and secrets of an ended one, and ``changes`` ({dotted field name: value}). Return it and whether it is
-        new: while a retry is active, the same request returns it. Starts from the checkpoint of ``step``, by default the newest intact one.
+        """Create a job with the spec and secrets of an ended one, and ``changes`` ({dotted field
+        name: value}).
 
-        Raises NotFound, Forbidden, KeyReused, InvalidSpec, Refused ``job_not_final``, ``no_sound_checkpoint``, ``checkpoint_damaged``,
-        ``parent_deleted``, ``secrets_locked``, ``retry_is_active``, and the errors of ``submit`` for changed fields.
+        Return it and whether it is
+        new: while a retry is active, the same request returns it. Starts from the checkpoint of
+        ``step``, by default the newest intact one.
+
+        Raises NotFound, Forbidden, KeyReused, InvalidSpec, Refused ``job_not_final``,
+        ``no_sound_checkpoint``, ``checkpoint_damaged``, ``parent_deleted``, ``secrets_locked``,
+        ``retry_is_active``, and the errors of ``submit`` for changed fields.
         """
         parent = self._jobs.job(ref)
         require_verb_allowed(JobVerb.RETRY, parent)
-        self._jobs.respect_suspension(parent, self._queries.suspending_operator(parent), JobVerb.RETRY)
+        self._jobs.respect_suspension(
+            parent, self._queries.suspending_operator(parent), JobVerb.RETRY
+        )
         spec = reopen_resources(parent.spec, parent.chosen)
         spec, new = split_secret_values(with_changes(spec, changes)) if changes else (spec, {})
         chosen = list_unset_fields(spec)
@@ -118,12 +147,17 @@ class SubmissionService(ScopedService):
         # They have ended, and may be deleted by now.
         if not parent.chain.awaits and spec.after == parent.spec.after:
             spec = spec.model_copy(update={"after": ()})
-        spec = self._validator.admit(spec, new_storage=spec.checkpoint.storage != parent.spec.checkpoint.storage)
+        spec = self._validator.admit(
+            spec, new_storage=spec.checkpoint.storage != parent.spec.checkpoint.storage
+        )
         origin = self._origins.find_retry_origin(parent, step)
         now = self._clock.now()
         if spec.bundle != parent.spec.bundle or spec.study:
             self._validator.check_bundle(spec)
-        job = initialize_job(new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen), parent)
+        job = initialize_job(
+            new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen),
+            parent,
+        )
         job = replace(job, protection=parent.protection.for_retry())
         where = "from zero" if origin is None else _describe_origin(origin)
         if origin is None and spec.restart.resume:
@@ -133,26 +167,43 @@ class SubmissionService(ScopedService):
         if step is None:
             where += self._origins.explain_skipped(parent)
         changed = f"; changed: {', '.join(sorted(changes))[:300]}" if changes else ""
-        event = JobEvent(job.id, now, str(Reason.SUBMITTED), f"submitted as a retry of job {parent.id}; starts {where}{changed}")
+        event = JobEvent(
+            job.id,
+            now,
+            str(Reason.SUBMITTED),
+            f"submitted as a retry of job {parent.id}; starts {where}{changed}",
+        )
         request = dump_spec(spec)
         # They change with the nodes.
         request["resources"] |= dict.fromkeys(reopen_resources(spec, chosen).resources.left_open)
-        asked = hashlib.sha256(json.dumps(["retry", parent.id, step, request], sort_keys=True).encode()).hexdigest()
+        asked = hashlib.sha256(
+            json.dumps(["retry", parent.id, step, request], sort_keys=True).encode()
+        ).hexdigest()
         try:
             sealed = self._secrets.merge(parent, spec.secrets, new)
         except Locked as error:
             raise RefusedError(
-                "secrets_locked", f"the secrets of job {parent.id} cannot be decrypted: {error}; submit a new job"
+                "secrets_locked",
+                f"the secrets of job {parent.id} cannot be decrypted: {error}; submit a new job",
             ) from error
         return self._add(job, event, idempotency_key, asked, sealed, new)
 
     def retry_starts_from(self, parent: Job, step: int | None) -> Origin | None:
-        """Return the checkpoint from which ``retry`` would start; None: from zero. Raises like ``retry``."""
+        """Return the checkpoint from which ``retry`` would start; None: from zero.
+
+        Raises like ``retry``.
+        """
         require_verb_allowed(JobVerb.RETRY, parent)
         return self._origins.find_retry_origin(parent, step)
 
     def _add(
-        self, job: Job, event: JobEvent, key: str | None, asked: str, sealed: str | None, values: Mapping[str, str]
+        self,
+        job: Job,
+        event: JobEvent,
+        key: str | None,
+        asked: str,
+        sealed: str | None,
+        values: Mapping[str, str],
     ) -> tuple[Job, bool]:
         """Save a new job. ``asked``: hash of the request, without the ``values`` of its secrets."""
         warnings = self._validator.check_script(job.spec)
@@ -173,22 +224,38 @@ class SubmissionService(ScopedService):
             self.principal.require(saved.project)
             same = created or self._secrets.same(saved.id, sealed)
         except Locked as error:
-            text = f"an earlier request created this job, but its secrets cannot be compared with yours: {error}"
+            text = (
+                "an earlier request created this job, but its secrets cannot be compared with "
+                f"yours: {error}"
+            )
             raise RefusedError("secrets_locked", text) from error
         except SourceDeletedError as error:
             raise RefusedError("parent_deleted", f"{error}; submit a new job") from error
         if not same and key is not None:
-            raise KeyReusedError(f"Idempotency-Key: {key!r} was already used with different secrets; use a new key for a new job")
+            raise KeyReusedError(
+                f"Idempotency-Key: {key!r} was already used with different secrets; "
+                "use a new key for a new job"
+            )
         if not same:
             raise RefusedError(
-                "retry_is_active", f"this retry already exists as job {saved.id}, but with different secrets; cancel that job first"
+                "retry_is_active",
+                f"this retry already exists as job {saved.id}, but with different secrets; "
+                "cancel that job first",
             )
         for warning in warnings if created else ():
-            self._jobs.note(saved, JobEvent(saved.id, event.at, str(EventReason.SCRIPT_NOT_FOUND), warning))
+            self._jobs.note(
+                saved, JobEvent(saved.id, event.at, str(EventReason.SCRIPT_NOT_FOUND), warning)
+            )
         for warning in masking_warnings(values) if created else ():
-            self._jobs.note(saved, JobEvent(saved.id, event.at, str(EventReason.SECRET_NOT_MASKED), warning))
+            self._jobs.note(
+                saved, JobEvent(saved.id, event.at, str(EventReason.SECRET_NOT_MASKED), warning)
+            )
             saved = self._jobs.job(saved.id)
-        self.principal.audit(target=saved.id, project=saved.project, detail=event.message if created else "it exists already")
+        self.principal.audit(
+            target=saved.id,
+            project=saved.project,
+            detail=event.message if created else "it exists already",
+        )
         if created:
             log_events(event)
         self._wake.set()
@@ -205,7 +272,16 @@ def _describe_origin(origin: Origin) -> str:
 def new_job(job_id: str, spec: JobSpec, now: float, **facts: Any) -> Job:
     """Return a PENDING job that is not saved yet. ``facts``: its other fields."""
     name = study_name(spec, spec.study) if spec.study else spec.name
-    return Job(job_id, name, spec, JobState.PENDING, str(Reason.SUBMITTED), "waiting for the scheduler", now, **facts)
+    return Job(
+        job_id,
+        name,
+        spec,
+        JobState.PENDING,
+        str(Reason.SUBMITTED),
+        "waiting for the scheduler",
+        now,
+        **facts,
+    )
 
 
 def new_job_id() -> str:

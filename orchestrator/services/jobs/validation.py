@@ -76,41 +76,67 @@ class SpecValidator(ScopedService):
         return OriginResolver(self._queries, self._inventory)
 
     def with_defaults(self, spec: JobSpec) -> JobSpec:
-        """Return the spec with the values that the server chooses for today's nodes. Raises InvalidSpec."""
+        """Return the spec with the values that the server chooses for today's nodes.
+
+        Raises InvalidSpec.
+        """
         return apply_defaults(spec, self._known_nodes.all() if spec.resources.gpus_per_node else ())
 
     def admit(self, spec: JobSpec, *, new_storage: bool = True) -> JobSpec:
-        """Return the spec with its defaults and project, and with the ids of the jobs whose outputs it reads or that it awaits.
+        """Return the spec with its defaults and project, and with the ids of the jobs whose outputs
+        it reads or that it awaits.
 
-        Raises InvalidSpec, Refused ``storage_unusable``."""
+        Raises InvalidSpec, Refused ``storage_unusable``.
+        """
         if spec.max_cost is not None and spec.study is None:
             self._costs.require_prices()
-        spec = admit_job(self.with_defaults(spec), self._store.projects.all(), self._queries, self._closed)
-        if new_storage and spec.checkpoint.storage is not None and (problem := self._stored.unusable(spec.checkpoint.storage)):
+        spec = admit_job(
+            self.with_defaults(spec), self._store.projects.all(), self._queries, self._closed
+        )
+        if (
+            new_storage
+            and spec.checkpoint.storage is not None
+            and (problem := self._stored.unusable(spec.checkpoint.storage))
+        ):
             raise RefusedError("storage_unusable", problem, "checkpoint.storage")
-        spec = self._inputs.resolve_inputs(with_parents(spec, self._queries), self._queries, self._ownership)
+        spec = self._inputs.resolve_inputs(
+            with_parents(spec, self._queries), self._queries, self._ownership
+        )
         spec = with_members_checked(spec, partial(self.admit, new_storage=False), self._known_nodes)
         if new_storage:
             self._references.refuse_nested_storage(spec)
         return spec
 
     def caveat(self, spec: JobSpec) -> str:
-        """Return what the submitter should know, such as what a study may cost. Raises like ``admit``."""
+        """Return what the submitter should know, such as what a study may cost.
+
+        Raises like ``admit``.
+        """
         spec = self.with_defaults(spec)
         if spec.study is None:
             return spec.caveat
-        cost = describe_max_cost(split_secret_values(self.admit(spec))[0], self._known_nodes, self._costs, self._clock.now())
+        cost = describe_max_cost(
+            split_secret_values(self.admit(spec))[0],
+            self._known_nodes,
+            self._costs,
+            self._clock.now(),
+        )
         return ". ".join(filter(None, (cost, spec.caveat)))
 
     def check_before_storing(self, spec: JobSpec, files: list[str]) -> None:
-        """Refuse a job whose bundle is not stored yet. ``files``: the names in that bundle. Raises InvalidSpec, Refused."""
+        """Refuse a job whose bundle is not stored yet.
+
+        ``files``: the names in that bundle. Raises InvalidSpec, Refused.
+        """
         self.starts_from(self.admit(spec))
         self.check_script(spec, files)
 
     def check_script(self, spec: JobSpec, files: list[str] | None = None) -> list[str]:
-        """Raise InvalidSpec if the job's code lacks its script, or return warnings where we do not refuse it.
+        """Raise InvalidSpec if the job's code lacks its script, or return warnings where we do not
+        refuse it.
 
-        ``files``: the names in ``spec.bundle``, if that is not stored."""
+        ``files``: the names in ``spec.bundle``, if that is not stored.
+        """
         warnings = []
         for each in with_compared_specs(self.admit(spec)) if spec.study else [spec]:
             script = find_script(each)
@@ -133,20 +159,26 @@ class SpecValidator(ScopedService):
         return self._bundle_files(spec.bundle) if self._ownership.may_use(spec.bundle) else None
 
     def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
-        """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or if we are ``planning`` and it is in
-        code that is not uploaded yet. Raises InvalidSpec, Refused ``bundle_not_found``."""
+        """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or
+        if we are ``planning`` and it is in code that is not uploaded yet. Raises InvalidSpec,
+        Refused ``bundle_not_found``.
+        """
         wanted = spec.start_from
         if wanted is None:
             return None
         projects = self._store.projects.all()
-        project = projects[admit_job(spec, projects, self._queries, self._closed).project or DEFAULT_PROJECT]
+        project = projects[
+            admit_job(spec, projects, self._queries, self._closed).project or DEFAULT_PROJECT
+        ]
         if wanted.path is None:
             return self._origins.named(wanted, project.name)
         if wanted.in_working_dir:
             if planning and not (spec.bundle and self._has_bundle(spec.bundle)):
                 return None
             self.check_bundle(spec)
-        return find_origin_at_path(spec, project, spec.bundle and self._bundle_url(spec.bundle), self._stored)
+        return find_origin_at_path(
+            spec, project, spec.bundle and self._bundle_url(spec.bundle), self._stored
+        )
 
     def resolve_paths(self, job: Job) -> set[DataReference]:
         """Return the references of a new job's paths. Raises InvalidSpec if their data is gone."""
@@ -157,7 +189,12 @@ class SpecValidator(ScopedService):
         # Look again: a job that was deleted since the first check has given no reference.
         for spec in with_compared_specs(job.spec):
             self._inputs.resolve_inputs(spec, self._queries, self._ownership)
-        if job.origin and not job.origin.job_id and job.spec.start_from and not job.spec.start_from.in_working_dir:
+        if (
+            job.origin
+            and not job.origin.job_id
+            and job.spec.start_from
+            and not job.spec.start_from.in_working_dir
+        ):
             self.starts_from(job.spec)
         return references
 
@@ -166,6 +203,10 @@ class SpecValidator(ScopedService):
 
     def check_bundle(self, spec: JobSpec) -> None:
         """Raise Refused ``bundle_not_found`` unless the code is there for the principal to use."""
-        for bundle in (each.bundle for each in with_compared_specs(spec) if each.bundle and not self._has_bundle(each.bundle)):
+        for bundle in (
+            each.bundle
+            for each in with_compared_specs(spec)
+            if each.bundle and not self._has_bundle(each.bundle)
+        ):
             text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
             raise RefusedError("bundle_not_found", text, "bundle")

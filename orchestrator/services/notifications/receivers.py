@@ -13,7 +13,14 @@ from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access.permissions import ALL_PROJECTS
 from orchestrator.core.notifications.digests import NotificationDigest
 from orchestrator.core.notifications.messages import TEST, Notification
-from orchestrator.core.notifications.receivers import CLUSTER_EVENTS, SETTING, WEBHOOKS, DeliveryResult, NotificationReceiver, url_scheme
+from orchestrator.core.notifications.receivers import (
+    CLUSTER_EVENTS,
+    SETTING,
+    WEBHOOKS,
+    DeliveryResult,
+    NotificationReceiver,
+    url_scheme,
+)
 from orchestrator.errors import Locked, NotFoundError, RefusedError, Unavailable
 from orchestrator.ports import WallClock
 from orchestrator.principal import ScopedService
@@ -21,13 +28,21 @@ from workers.system.background import BoundedExecutor
 
 SEND_S = 25.0  # for one notice; the client waits 30 s for the result of a test
 HANGING = 4  # calls to one target
-LOCKED = "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), or remove the target and add it again"
+LOCKED = (
+    "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), "
+    "or remove the target and add it again"
+)
 
 
 class ReceiverService(ScopedService):
-    """``webhook_url``: the setting. Every method can raise Unavailable, and those that take a name NotFound ``target_not_found``."""
+    """``webhook_url``: the setting.
 
-    def __init__(self, outbox: SqlOutbox, vault: FernetVault, clock: WallClock, webhook_url: str | None) -> None:
+    Every method can raise Unavailable, and those that take a name NotFound ``target_not_found``.
+    """
+
+    def __init__(
+        self, outbox: SqlOutbox, vault: FernetVault, clock: WallClock, webhook_url: str | None
+    ) -> None:
         self._outbox = outbox
         self._vault = vault
         self._clock = clock
@@ -42,21 +57,39 @@ class ReceiverService(ScopedService):
         """Return by target id how many notices wait, if any do."""
         return self._outbox.waiting()
 
-    def add(self, name: str, project: str, url: str, events: Sequence[str]) -> tuple[NotificationReceiver, str | None]:
+    def add(
+        self, name: str, project: str, url: str, events: Sequence[str]
+    ) -> tuple[NotificationReceiver, str | None]:
         """Add a target. Return it, and its signing secret if it is a webhook. Raises Refused."""
         self.principal.audit(target=name, project=project)
         if name == SETTING:
-            raise RefusedError("bad_target", f"{SETTING} stands for the server's setting; choose another name", "name")
+            raise RefusedError(
+                "bad_target",
+                f"{SETTING} stands for the server's setting; choose another name",
+                "name",
+            )
         try:
             senders.check_url(url)
         except senders.DeliveryError as error:
             raise RefusedError("bad_target", str(error), "url") from None
-        secret = f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}" if url_scheme(url) in WEBHOOKS else None
+        secret = (
+            f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}"
+            if url_scheme(url) in WEBHOOKS
+            else None
+        )
         try:
             sealed = self._vault.seal({"url": url} | ({"secret": secret} if secret else {}))
         except Locked as error:
             raise Unavailable(f"the URL cannot be encrypted: {error}") from error
-        target = NotificationReceiver(name, project, (), url_scheme(url), sealed, self._clock.now(), created_with=self.principal.token_id)
+        target = NotificationReceiver(
+            name,
+            project,
+            (),
+            url_scheme(url),
+            sealed,
+            self._clock.now(),
+            created_with=self.principal.token_id,
+        )
         target = self._with_events(target, events)
         self._outbox.add_target(target)
         return target, secret
@@ -73,11 +106,17 @@ class ReceiverService(ScopedService):
         self._outbox.remove_target(name)
 
     def test(self, name: str) -> DeliveryResult:
-        """Send a test notice from this server, ahead of those that wait. A success ends the pause before the next retry."""
+        """Send a test notice from this server, ahead of those that wait.
+
+        A success ends the pause before the next retry.
+        """
         target = self._one(name)
         project = None if target.project == ALL_PROJECTS else target.project
         notice = Notification(
-            self._clock.now(), TEST, f"This is a test of the target {name}, sent by {self.principal.actor}.", project=project
+            self._clock.now(),
+            TEST,
+            f"This is a test of the target {name}, sent by {self.principal.actor}.",
+            project=project,
         )
         result = replace(self.send(target, notice), is_final=False)
         self._outbox.save_result(target, NotificationDigest(notice), result, None)
@@ -88,28 +127,38 @@ class ReceiverService(ScopedService):
         """Try once to send a notice, for at most SEND_S."""
         try:
             url, secret = self._secrets_of(target)
-            self._calls.setdefault(target.id, BoundedExecutor(HANGING)).wait(senders.send_notification, notice, url, secret, limit_s=SEND_S)
+            self._calls.setdefault(target.id, BoundedExecutor(HANGING)).wait(
+                senders.send_notification, notice, url, secret, limit_s=SEND_S
+            )
         except senders.DeliveryError as error:
             return DeliveryResult(self._clock.now(), str(error), error.is_final)
         except TimeoutError:
-            return DeliveryResult(self._clock.now(), f"the receiver did not finish its answer within {SEND_S:g} s")
+            return DeliveryResult(
+                self._clock.now(), f"the receiver did not finish its answer within {SEND_S:g} s"
+            )
         return DeliveryResult(self._clock.now())
 
     def _secrets_of(self, target: NotificationReceiver) -> tuple[str, str | None]:
         if target.sealed is None:
             if self.webhook_url is None:
-                raise senders.DeliveryError("this server lacks KEEPSTEP_WEBHOOK_URL; set it on every server")
+                raise senders.DeliveryError(
+                    "this server lacks KEEPSTEP_WEBHOOK_URL; set it on every server"
+                )
             return self.webhook_url, None
         try:
             values = self._vault.open(target.sealed)
         except Locked as error:
-            raise senders.DeliveryError(f"its secrets cannot be decrypted: {error}; {LOCKED}") from None
+            raise senders.DeliveryError(
+                f"its secrets cannot be decrypted: {error}; {LOCKED}"
+            ) from None
         return values["url"], values.get("secret")
 
     def _one(self, name: str) -> NotificationReceiver:
         target = next((target for target in self.all() if target.name == name), None)
         if target is None:
-            raise NotFoundError("target_not_found", f"target {name!r} does not exist; see `keepstep target list`")
+            raise NotFoundError(
+                "target_not_found", f"target {name!r} does not exist; see `keepstep target list`"
+            )
         self.principal.audit(project=target.project)
         return target
 
@@ -117,15 +166,26 @@ class ReceiverService(ScopedService):
         target = self._one(name)
         if name == SETTING:
             raise RefusedError(
-                "target_is_setting", f"{SETTING} is a setting; to end it, remove KEEPSTEP_WEBHOOK_URL and restart the servers"
+                "target_is_setting",
+                f"{SETTING} is a setting; to end it, remove KEEPSTEP_WEBHOOK_URL and restart the "
+                "servers",
             )
         return target
 
-    def _with_events(self, target: NotificationReceiver, events: Sequence[str]) -> NotificationReceiver:
-        if target.project != ALL_PROJECTS and (never := [event for event in events if event in CLUSTER_EVENTS]):
+    def _with_events(
+        self, target: NotificationReceiver, events: Sequence[str]
+    ) -> NotificationReceiver:
+        if target.project != ALL_PROJECTS and (
+            never := [event for event in events if event in CLUSTER_EVENTS]
+        ):
             raise RefusedError(
-                "bad_target", f"{never[0]} is about the whole cluster; remove it, or use a target for the project *", "events"
+                "bad_target",
+                f"{never[0]} is about the whole cluster; "
+                "remove it, or use a target for the project *",
+                "events",
             )
         chosen = tuple(dict.fromkeys(map(str, events)))
-        self.principal.audit(detail=f"service = {target.service}, events = {', '.join(chosen) or 'all'}")
+        self.principal.audit(
+            detail=f"service = {target.service}, events = {', '.join(chosen) or 'all'}"
+        )
         return replace(target, events=chosen)

@@ -1,7 +1,9 @@
-"""Lets the kernels of ``torch.compile`` follow a job to a new node, so that the other nodes don't wait while it compiles.
+"""Lets the kernels of ``torch.compile`` follow a job to a new node, so that the other nodes don't
+wait while it compiles.
 
-Ranks use PyTorch's default cache on their own node. The agent copies it to the job's storage, and a new agent gets it from there.
-A user who chooses another folder leaves that cache empty, and then nothing is copied.
+Ranks use PyTorch's default cache on their own node. The agent copies it to the job's storage, and a
+new agent gets it from there. A user who chooses another folder leaves that cache empty, and then
+nothing is copied.
 """
 
 from __future__ import annotations
@@ -38,7 +40,10 @@ class CompiledKernels:
         self._prepared = -1  # generation
 
     async def prepare(self, generation: int) -> None:
-        """Get the cache ready for ranks that are about to start. It only saves time, so no failure keeps them from starting."""
+        """Get the cache ready for ranks that are about to start.
+
+        It only saves time, so no failure keeps them from starting.
+        """
         if generation > self._prepared:
             self._prepared = generation
             if generation > 0 or self._context.spec.attempt > 1:
@@ -58,7 +63,11 @@ class CompiledKernels:
             except (Changed, InterruptedError):
                 pass
             except Exception as error:
-                self._say("a node cannot copy its compiled kernels to storage, so a new node may compile them again", error)
+                self._say(
+                    "a node cannot copy its compiled kernels to storage, "
+                    "so a new node may compile them again",
+                    error,
+                )
             took = time.monotonic() - began
 
     def close(self) -> None:
@@ -82,13 +91,24 @@ class CompiledKernels:
             if path.endswith(kernel_cache.NATIVE) and self._whole.get(path) != file_stamp(info):
                 folder, name = locate_file(LocalFolder(tmp, tmp), path)
                 folder.remove(name)
-        if not found and not self._ranks.reports() and (archive := kernel_cache.find_kernel_archive(url, self._position)):
+        if (
+            not found
+            and not self._ranks.reports()
+            and (archive := kernel_cache.find_kernel_archive(url, self._position))
+        ):
             try:
                 kernel_cache.fetch_kernels(tmp, url, archive)
             except Exception as error:
-                self._say("a node cannot get the job's compiled kernels from storage, so it compiles them again", error)
+                self._say(
+                    "a node cannot get the job's compiled kernels from storage, "
+                    "so it compiles them again",
+                    error,
+                )
             else:
-                self._whole = {path: file_stamp(info) for path, info in kernel_cache.scan_kernel_cache(tmp).items()}
+                self._whole = {
+                    path: file_stamp(info)
+                    for path, info in kernel_cache.scan_kernel_cache(tmp).items()
+                }
 
     def _store(self) -> None:
         ranks = self._ranks
@@ -105,11 +125,21 @@ class CompiledKernels:
             # Its launcher has not reported that yet.
             if any(map(is_exiting, ranks.pids().values())):
                 return
-            self._whole |= {path: now for path, now in resting.items() if found[path].st_ino not in writing}
+            self._whole |= {
+                path: now for path, now in resting.items() if found[path].st_ino not in writing
+            }
         wanted = {path: now for path, now in self._seen.items() if kernel_cache.is_portable(path)}
-        if wanted and wanted.items() <= self._whole.items() and (self._position, wanted) != self._stored:
+        if (
+            wanted
+            and wanted.items() <= self._whole.items()
+            and (self._position, wanted) != self._stored
+        ):
             kernel_cache.store_kernels(
-                self._context.tmp, {path: found[path] for path in wanted}, self._context.spec.storage_url, self._position, self._tick
+                self._context.tmp,
+                {path: found[path] for path in wanted},
+                self._context.spec.storage_url,
+                self._position,
+                self._tick,
             )
             self._stored = self._position, wanted
 
@@ -121,4 +151,6 @@ class CompiledKernels:
         """Record an event once. The text of an error may differ each time."""
         if not any(text.startswith(what) for _, _, text in self._context.notes):
             rank = next(iter(self._context.all_ranks), 0)
-            self._context.notes.add(rank, EventReason.RECORD_INCOMPLETE, f"{what}: {type(error).__name__}: {error}")
+            self._context.notes.add(
+                rank, EventReason.RECORD_INCOMPLETE, f"{what}: {type(error).__name__}: {error}"
+            )

@@ -1,6 +1,8 @@
-"""Notice that something has cleaned a node's folders in /dev/shm or /tmp, such as logind's RemoveIPC.
+"""Notice that something has cleaned a node's folders in /dev/shm or /tmp, such as logind's
+RemoveIPC.
 
-A removed file lives on while a process has it mapped. So each owner brings its own files back: ranks their snapshots, the agent the rest.
+A removed file lives on while a process has it mapped. So each owner brings its own files back:
+ranks their snapshots, the agent the rest.
 """
 
 from __future__ import annotations
@@ -23,17 +25,26 @@ from workers.system.processes import LINKS, USERS_TMP, make_folders, temporary_f
 from workers.system.unix_users import user_folder
 
 CLEANED = (
-    "Something removed files of this job from {folder} on node {node}, and perhaps on others. {effect}. "
+    "Something removed files of this job from {folder} on node {node}, "
+    "and perhaps on others. {effect}. "
     "Set RemoveIPC=no in /etc/systemd/logind.conf, and keep cleanup scripts out of that folder"
 )
-REPAIRED = "KeepStep writes its own files again, and running ranks lose no step. Your script's temporary files may be gone"
-RESTARTED = "The job's container cannot see the new folder, so its ranks restart from another node's memory or from a checkpoint"
+REPAIRED = (
+    "KeepStep writes its own files again, and running ranks lose no step. "
+    "Your script's temporary files may be gone"
+)
+RESTARTED = (
+    "The job's container cannot see the new folder, so its ranks restart from another node's "
+    "memory or from a checkpoint"
+)
 
 
 class FolderWatch:
     """Creates the node's folders, holds them against cleaners, and notices a cleaning."""
 
-    def __init__(self, context: NodeContext, launcher: LauncherClient, ranks: RankProcesses, node: str) -> None:
+    def __init__(
+        self, context: NodeContext, launcher: LauncherClient, ranks: RankProcesses, node: str
+    ) -> None:
         self._context = context
         self._launcher = launcher
         self._ranks = ranks
@@ -54,13 +65,18 @@ class FolderWatch:
     def hold(self) -> None:
         shm = self._context.shm
         tmp = self._context.tmp
-        self._held.hold(shm, shm.parent, tmp, self._tmp_root, user_folder(USERS_TMP), user_folder(LINKS))
+        self._held.hold(
+            shm, shm.parent, tmp, self._tmp_root, user_folder(USERS_TMP), user_folder(LINKS)
+        )
 
     def close(self) -> None:
         self._held.release()
 
     def claim_roots(self) -> None:
-        """Make sure that the job's folders in /dev/shm and /tmp are ours. Raises OSError; PermissionError if another user has one."""
+        """Make sure that the job's folders in /dev/shm and /tmp are ours.
+
+        Raises OSError; PermissionError if another user has one.
+        """
         make_private(self._context.shm.parent)
         make_private(self._tmp_root)
         if not self._context.storage.is_local:
@@ -69,7 +85,10 @@ class FolderWatch:
             make_private(user_folder(LINKS))
 
     async def guard_roots(self) -> None:
-        """End the ranks before they use files of another user. The next start of the launcher then fails, and names the folder."""
+        """End the ranks before they use files of another user.
+
+        The next start of the launcher then fails, and names the folder.
+        """
         with contextlib.suppress(OSError):
             try:
                 self.claim_roots()
@@ -77,25 +96,41 @@ class FolderWatch:
                 await self._launcher.kill()
 
     def find_cleaned(self, *expected: Path) -> Path | None:
-        """Return a folder that is gone, or that lacks files. ``expected``: files in shared memory, besides the ranks' own."""
+        """Return a folder that is gone, or that lacks files.
+
+        ``expected``: files in shared memory, besides the ranks' own.
+        """
         ranks = self._ranks
         removed = self._held.list_removed()
         lacks_files = not all(map(os.path.lexists, (*expected, *ranks.list_status_pages())))
-        if self._context.shm in removed or lacks_files or os.path.lexists(self._files.slots_replaced()):
+        if (
+            self._context.shm in removed
+            or lacks_files
+            or os.path.lexists(self._files.slots_replaced())
+        ):
             return self._context.shm
         return self._context.tmp if self._context.tmp in removed else None
 
     async def finish_repair(self, folder: Path) -> None:
         """Reconnect the ranks to the new folders, and report it."""
         ranks = self._ranks
-        has_lost_mount = self._context.spec.in_container and self._context.shm.parent in self._held.list_removed()
-        must_restart = has_lost_mount and (not ranks.living or any(report.reports_steps for report in ranks.reports()))
+        has_lost_mount = (
+            self._context.spec.in_container
+            and self._context.shm.parent in self._held.list_removed()
+        )
+        must_restart = has_lost_mount and (
+            not ranks.living or any(report.reports_steps for report in ranks.reports())
+        )
         self.hold()
         ranks.link_status_pages()
         with contextlib.suppress(OSError):
             self._files.slots_replaced().unlink()
         if time.monotonic() - self._reported_at > ONE_CLEANING_S:
-            text = CLEANED.format(folder=folder.parent, node=self._node, effect=RESTARTED if must_restart else REPAIRED)
+            text = CLEANED.format(
+                folder=folder.parent,
+                node=self._node,
+                effect=RESTARTED if must_restart else REPAIRED,
+            )
             self._context.notes.add(0, EventReason.FOLDERS_CLEANED, text)
         self._reported_at = time.monotonic()
         if must_restart:

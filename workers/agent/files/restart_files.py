@@ -1,4 +1,6 @@
-"""What an agent does with the script's own files around one generation: it chooses the checkpoint, and guards against overwrites."""
+"""What an agent does with the script's own files around one generation: it chooses the checkpoint,
+and guards against overwrites.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,12 @@ class RestartFiles:
     """All methods block, and raise the errors of disk and storage."""
 
     def __init__(
-        self, context: NodeContext, environment: JobEnvironment, ranks: RankProcesses, order: PrepareFiles, say: EventCallback
+        self,
+        context: NodeContext,
+        environment: JobEnvironment,
+        ranks: RankProcesses,
+        order: PrepareFiles,
+        say: EventCallback,
     ) -> None:
         self._context = context
         self._environment = environment
@@ -51,7 +58,9 @@ class RestartFiles:
         self._spec = context.spec
         self.order = order
         self._files = ScriptFiles(context.home, reaches_outside=not context.spec.in_container)
-        self.guard = OverwriteGuard(self._files, order.generation, context.spec.restart.keep_gb, say, self._is_rotation)
+        self.guard = OverwriteGuard(
+            self._files, order.generation, context.spec.restart.keep_gb, say, self._is_rotation
+        )
         self.watch: CheckpointWatch | None = None
         self.arguments: tuple[str, ...] = ()
         self._watching = threading.Lock()
@@ -63,7 +72,9 @@ class RestartFiles:
         """Whether several nodes may write the matches of ``restart.resume.when`` to one disk."""
         resume = self._spec.restart.resume
         return (
-            resume is not None and len(self._spec.nodes) > 1 and (bool(local_path(self._spec.storage_url)) or resume.when.startswith("/"))
+            resume is not None
+            and len(self._spec.nodes) > 1
+            and (bool(local_path(self._spec.storage_url)) or resume.when.startswith("/"))
         )
 
     @cached_property
@@ -75,7 +86,9 @@ class RestartFiles:
         if self._files.stat(STARTED) is None:
             self._files.write(STARTED, [], self._files.read_start_ns(), durable=False)
 
-    def choose_checkpoint(self, resume: ResumePolicy, find_parent_url: Callable[[], str | None], tick: TickCallback) -> None:
+    def choose_checkpoint(
+        self, resume: ResumePolicy, find_parent_url: Callable[[], str | None], tick: TickCallback
+    ) -> None:
         """Set ``arguments``."""
         own = ScriptCheckpoints(self._files, resume.when, self._say)
         if not own.record.has_started and (parent_url := find_parent_url()):
@@ -83,13 +96,24 @@ class RestartFiles:
         choice = own.prepare(self.order.generation, self.order.rejected, tick)
         self._start_watch(own, choice)
         if choice.checkpoint is None:
-            text = f"starts without restart.resume.args, because no whole checkpoint matches {resume.when}"
+            text = (
+                "starts without restart.resume.args, because no whole checkpoint matches "
+                f"{resume.when}"
+            )
         else:
             self._series = name_series(choice.checkpoint.name)
-            self.arguments = tuple(word.replace("{newest}", own.format_path(choice.checkpoint)) for word in resume.args)
-            text = f"starts from the script's checkpoint {choice.checkpoint.path}, with {shlex.join(self.arguments) or 'the same command'}"
+            self.arguments = tuple(
+                word.replace("{newest}", own.format_path(choice.checkpoint)) for word in resume.args
+            )
+            text = (
+                f"starts from the script's checkpoint {choice.checkpoint.path}, "
+                f"with {shlex.join(self.arguments) or 'the same command'}"
+            )
             if self.order.has_state:
-                text += ". A training with snapshots gets its state from KeepStep, so don't load that checkpoint after `run.restore`"
+                text += (
+                    ". A training with snapshots gets its state from KeepStep, "
+                    "so don't load that checkpoint after `run.restore`"
+                )
         self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
 
     def skip_checkpoint(self, resume: ResumePolicy, tick: TickCallback) -> None:
@@ -98,7 +122,10 @@ class RestartFiles:
         # Or a later start of a retry would fetch its parent's older checkpoint.
         own.save(replace(own.record, has_started=True))
         self._start_watch(own, ResumeChoice())
-        text = "starts without restart.resume.args, because each of its trainings so far has had snapshots"
+        text = (
+            "starts without restart.resume.args, because each of its trainings so far has had "
+            "snapshots"
+        )
         self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
 
     def _start_watch(self, own: ScriptCheckpoints, choice: ResumeChoice) -> None:
@@ -108,10 +135,15 @@ class RestartFiles:
 
     def _inherit(self, own: ScriptCheckpoints, parent_url: str, tick: TickCallback) -> None:
         with self._open_parent(parent_url, own.when, tick) as home:
-            parent = ScriptCheckpoints(ScriptFiles(home, reaches_outside=not self._spec.in_container), own.when, self._say)
+            parent = ScriptCheckpoints(
+                ScriptFiles(home, reaches_outside=not self._spec.in_container), own.when, self._say
+            )
             copied = own.inherit(parent, tick)
             if copied:
-                self._say(f"KeepStep copied {copied.path} from {parent_url.rpartition('/')[2]}", EventReason.RESTORING)
+                self._say(
+                    f"KeepStep copied {copied.path} from {parent_url.rpartition('/')[2]}",
+                    EventReason.RESTORING,
+                )
 
     @contextlib.contextmanager
     def _open_parent(self, url: str, when: str, tick: TickCallback) -> Iterator[Path]:
@@ -120,36 +152,56 @@ class RestartFiles:
             yield home
             return
         with tempfile.TemporaryDirectory(dir=self._context.tmp) as folder:
-            mirror = FileMirror(Path(folder), url, lambda text: self._say(text, EventReason.RECORD_INCOMPLETE))
+            mirror = FileMirror(
+                Path(folder), url, lambda text: self._say(text, EventReason.RECORD_INCOMPLETE)
+            )
             mirror.pull(tick, [BACKUP, *_find_stored_matches(url, when)])
             yield Path(folder)
 
     def hold(self, let_ranks_start: Callable[[], object], tick: TickCallback) -> None:
-        """Copy the files that this generation may overwrite. Ranks that have a state from KeepStep need not wait for large ones."""
+        """Copy the files that this generation may overwrite.
+
+        Ranks that have a state from KeepStep need not wait for large ones.
+        """
         deadline = time.monotonic() + RECOVERY_S
 
         def yield_to_recovery() -> None:
             let_ranks_start()
-            while time.monotonic() < deadline and not (self._ranks.generation == self.order.generation and self._ranks.all_training):
+            while time.monotonic() < deadline and not (
+                self._ranks.generation == self.order.generation and self._ranks.all_training
+            ):
                 tick()
                 time.sleep(0.05)
 
-        places = find_named_places(self._files, (*self._spec.command, *self._environment.job_variables.values()))
+        places = find_named_places(
+            self._files, (*self._spec.command, *self._environment.job_variables.values())
+        )
         if self.watch:
-            places.update(one.name for one in self.watch.checkpoints.list_all(tick) if is_below(one.name, OUTSIDE))
+            places.update(
+                one.name
+                for one in self.watch.checkpoints.list_all(tick)
+                if is_below(one.name, OUTSIDE)
+            )
         self.has_places = bool(places)
         self.guard.hold(places, tick, yield_to_recovery if self.order.has_state else lambda: None)
         if self._context.index == self._spec.active_indexes[0]:
             self._say(self.guard.describe_reach(), EventReason.RESTORING)
 
     def _is_rotation(self, name: str) -> bool:
-        """Return whether a script that has resumed has replaced its checkpoint, or deleted a numbered file."""
-        starts = [rank.loaded_step if rank.restored is None else rank.restored for rank in self._ranks.reports()]
+        """Return whether a script that has resumed has replaced its checkpoint, or deleted a
+        numbered file.
+        """
+        starts = [
+            rank.loaded_step if rank.restored is None else rank.restored
+            for rank in self._ranks.reports()
+        ]
         if 0 in starts or not (any(starts) or self._series):
             return False
         if self._series and is_below(name_series(name), self._series):
             return True
-        place = max((place for place in self.guard.places if is_below(name, place)), key=len, default="")
+        place = max(
+            (place for place in self.guard.places if is_below(name, place)), key=len, default=""
+        )
         return any(map(str.isdigit, name.removeprefix(place))) and self._files.stat(name) is None
 
     def follow_saves(self, writing: OpenInodeLister, tick: TickCallback) -> None:
@@ -161,17 +213,36 @@ class RestartFiles:
 
     @property
     def _has_stepped(self) -> bool:
-        return any((rank.first_step_at or rank.updates) and rank.generation == self.order.generation for rank in self._ranks.reports())
+        return any(
+            (rank.first_step_at or rank.updates) and rank.generation == self.order.generation
+            for rank in self._ranks.reports()
+        )
 
-    def publish_open_files(self, writing: Callable[[], Mapping[int, Path] | None], tick: TickCallback) -> None:
-        """Tell the node that follows the saves what this one is writing. After a rank has died, the last list stays."""
+    def publish_open_files(
+        self, writing: Callable[[], Mapping[int, Path] | None], tick: TickCallback
+    ) -> None:
+        """Tell the node that follows the saves what this one is writing.
+
+        After a rank has died, the last list stays.
+        """
         assert self._spec.restart.resume is not None
         busy = writing()
         if busy is None:
             return
         parts = Path(self._spec.restart.resume.when.replace(SAVED_PREFIX, "../saved/")).parts
-        top = self._files.resolve(Path(self._files.home, "work", *takewhile(lambda part: not glob.has_magic(part), parts))) or OUTSIDE
-        names = [name for name in map(self._files.resolve, busy.values()) if name and is_below(name, top)]
+        top = (
+            self._files.resolve(
+                Path(
+                    self._files.home,
+                    "work",
+                    *takewhile(lambda part: not glob.has_magic(part), parts),
+                )
+            )
+            or OUTSIDE
+        )
+        names = [
+            name for name in map(self._files.resolve, busy.values()) if name and is_below(name, top)
+        ]
         self._open_files.publish(self._context.index, names)
 
     @property
@@ -179,8 +250,13 @@ class RestartFiles:
         return self.watch is not None and self.watch.checkpoints.record.suspect is not None
 
     def finish(self, tick: TickCallback) -> None:
-        """Keep what the ranks have overwritten. If the script has run to its end, remove all other copies."""
-        if not self._ranks.all_succeeded or any(rank.signaled_by_us for rank in self._ranks.reports()):
+        """Keep what the ranks have overwritten.
+
+        If the script has run to its end, remove all other copies.
+        """
+        if not self._ranks.all_succeeded or any(
+            rank.signaled_by_us for rank in self._ranks.reports()
+        ):
             self.guard.keep_overwritten(tick)
             if self.watch and self.has_suspect:
                 with self._watching:
@@ -195,16 +271,27 @@ class RestartFiles:
 
 
 def _find_stored_matches(url: str, when: str) -> list[str]:
-    """Return the newest files and folders in an object store that match ``when``, and the targets of those that are links."""
+    """Return the newest files and folders in an object store that match ``when``, and the targets
+    of those that are links.
+    """
     top = "saved" if when.startswith(SAVED_PREFIX) else "work"
     pattern = PurePosixPath(top, when.removeprefix(SAVED_PREFIX))
     matches: dict[str, None] = {}
     versions = find_newest_versions(read_indexes(files_folder(url)))
     for path, version in sorted(versions.items(), key=lambda pair: pair[1].age_key, reverse=True):
         parts = (*reversed(PurePosixPath(path).parents), PurePosixPath(path))
-        match = next((str(part) for part in parts if fnmatchcase(str(part), str(pattern).replace("**/", "*"))), None)
+        match = next(
+            (
+                str(part)
+                for part in parts
+                if fnmatchcase(str(part), str(pattern).replace("**/", "*"))
+            ),
+            None,
+        )
         if match and (version.data or version.link) and len(matches) < PARENT_CHECKPOINTS:
             matches[match] = None
             if version.link:
-                matches[posixpath.normpath(posixpath.join(posixpath.dirname(path), version.link))] = None
+                matches[
+                    posixpath.normpath(posixpath.join(posixpath.dirname(path), version.link))
+                ] = None
     return list(matches)

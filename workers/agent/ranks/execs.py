@@ -2,7 +2,8 @@
 
 - A command starts at the first call for its input or output. The server has recorded it by then.
 - It ends, with all that it has started, if its client is silent for ``LEASE_S``.
-- Calls for input and output can be repeated. Output is read only on request, so a slow client slows the command and fills no memory.
+- Calls for input and output can be repeated. Output is read only on request, so a slow client slows
+  the command and fills no memory.
 """
 
 from __future__ import annotations
@@ -20,7 +21,14 @@ from io import FileIO
 from keepstep.common.validation.limits import EXEC_LEASE_S as LEASE_S
 from keepstep.common.validation.secret_masking import EchoStreamMasker, SecretMask, StreamMasker
 from keepstep.launcher.launcher import START_SCRIPT
-from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode_untrusted, encode_message
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    ExecExited,
+    Interrupt,
+    StartExec,
+    decode_untrusted,
+    encode_message,
+)
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.launcher_client import LauncherClient
 from workers.contract.execs import CHUNK_BYTES, WAIT_S, ExecInput, ExecOrder, ExecOutput, Terminal
@@ -28,13 +36,18 @@ from workers.launchers.rank_environment import exec_environment
 
 MAX_EXECS = 16  # of one job on one node
 CUT_SHORT = 125  # the exit code if the command's own is unknown
-GONE = f"the command was ended, because the job left its node or its client was silent for {LEASE_S:g} s; run it again"
+GONE = (
+    "the command was ended, because the job left its node or its client was silent for "
+    f"{LEASE_S:g} s; run it again"
+)
 
 
 class ExecManager:
     """Every call raises ValueError with a message for the user if it is not possible."""
 
-    def __init__(self, mask: SecretMask, environment: JobEnvironment, launcher: LauncherClient) -> None:
+    def __init__(
+        self, mask: SecretMask, environment: JobEnvironment, launcher: LauncherClient
+    ) -> None:
         self._mask = mask
         self._environment = environment
         self._launcher = launcher
@@ -46,7 +59,10 @@ class ExecManager:
         """Accept a command without starting it. Returns it as text, with secrets masked."""
         self._variables(order.rank)
         if len(self._orders) >= MAX_EXECS:
-            raise ValueError(f"the node of rank {order.rank} already runs {MAX_EXECS} commands in this job; end one of them")
+            raise ValueError(
+                f"the node of rank {order.rank} already runs {MAX_EXECS} commands in this job; "
+                "end one of them"
+            )
         self._orders[order.token] = order
         self._renew(order.token)
         return shlex.join(map(self._mask.text, order.command))
@@ -87,16 +103,22 @@ class ExecManager:
         self._renew(token)
         if token not in self._started:
             try:
-                self._started[token] = _ExecSession(order, self._launcher, self._mask, exec_environment(self._variables(order.rank)))
+                self._started[token] = _ExecSession(
+                    order, self._launcher, self._mask, exec_environment(self._variables(order.rank))
+                )
             except OSError as error:
-                raise ValueError(f"the node of rank {order.rank} cannot start the command: {error}") from error
+                raise ValueError(
+                    f"the node of rank {order.rank} cannot start the command: {error}"
+                ) from error
         return self._started[token]
 
 
 class _ExecSession:
     """A started command. With a terminal, it has one stream of output, otherwise two."""
 
-    def __init__(self, order: ExecOrder, launcher: LauncherClient, mask: SecretMask, env: dict[str, str]) -> None:
+    def __init__(
+        self, order: ExecOrder, launcher: LauncherClient, mask: SecretMask, env: dict[str, str]
+    ) -> None:
         self._reading = asyncio.Lock()
         self._writing = asyncio.Lock()
         self._accepted = 0
@@ -107,17 +129,28 @@ class _ExecSession:
         self._why_cut_short = b""
         with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
             self._link, link = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            ours.enter_context(self._link).setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
+            ours.enter_context(self._link).setsockopt(
+                socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES
+            )
             theirs.enter_context(link)
             own, streams = _open_terminal(order.terminal) if order.terminal else _open_pipes()
-            self._stdin, *outputs = (ours.enter_context(FileIO(fd, "w" if fd == own[0] else "r")) for fd in own)
+            self._stdin, *outputs = (
+                ours.enter_context(FileIO(fd, "w" if fd == own[0] else "r")) for fd in own
+            )
             for fd in set(streams):
                 theirs.callback(os.close, fd)
             for fd in (*own, self._link.fileno()):
                 os.set_blocking(fd, False)
-            self._outputs = [(file, (EchoStreamMasker if order.terminal else StreamMasker)(mask)) for file in outputs]
+            self._outputs = [
+                (file, (EchoStreamMasker if order.terminal else StreamMasker)(mask))
+                for file in outputs
+            ]
             env |= {"TERM": order.terminal.term} if order.terminal else {}
-            socket.send_fds(self._link, [encode_message(StartExec(list(order.command), str(launcher.cwd), env))], streams)
+            socket.send_fds(
+                self._link,
+                [encode_message(StartExec(list(order.command), str(launcher.cwd), env))],
+                streams,
+            )
             _start_parent(launcher, link, streams[2])
             self._files = ours.pop_all()
 
@@ -134,7 +167,10 @@ class _ExecSession:
 
     async def _feed(self, given: ExecInput) -> None:
         if given.offset > self._accepted:
-            raise ValueError(f"offset: is {given.offset}, but the command has only got {self._accepted} bytes; continue from there")
+            raise ValueError(
+                f"offset: is {given.offset}, but the command has only got {self._accepted} bytes; "
+                "continue from there"
+            )
         rest = given.data[self._accepted - given.offset :]
         if rest:
             try:
@@ -149,12 +185,20 @@ class _ExecSession:
         async with self._reading:
             if number == self._last.number + 1 and self._last.exit_code is None:
                 if self._exit_code is None and not self._ended:
-                    await _wait_until_ready([self._link.fileno(), *(file.fileno() for file, _ in self._outputs if not file.closed)])
+                    await _wait_until_ready(
+                        [
+                            self._link.fileno(),
+                            *(file.fileno() for file, _ in self._outputs if not file.closed),
+                        ]
+                    )
                 if self._ended:
                     raise ValueError(GONE)
                 self._last = self._take(number)
             elif number != self._last.number:
-                raise ValueError(f"number: is {number}, but the last piece of output was {self._last.number}; only one client can read it")
+                raise ValueError(
+                    f"number: is {number}, but the last piece of output was {self._last.number}; "
+                    "only one client can read it"
+                )
             return self._last
 
     def _take(self, number: int) -> ExecOutput:
@@ -162,7 +206,9 @@ class _ExecSession:
         self._check_exit()
         chunks = [_read_available(file) for file, _ in self._outputs]
         if self._exit_code is None or any(chunks):
-            stdout, *stderr = (stream.feed(chunk) for chunk, (_, stream) in zip(chunks, self._outputs, strict=True))
+            stdout, *stderr = (
+                stream.feed(chunk) for chunk, (_, stream) in zip(chunks, self._outputs, strict=True)
+            )
             return ExecOutput(number, stdout, b"".join(stderr))
         stdout, *stderr = (stream.end() for _, stream in self._outputs)
         return ExecOutput(number, stdout, b"".join(stderr) + self._why_cut_short, self._exit_code)
@@ -176,10 +222,16 @@ class _ExecSession:
             return
         except (OSError, ValueError):
             self._exit_code = CUT_SHORT
-            self._why_cut_short = b"keepstep: the command was cut short, because its parent process on the node ended; run it again\n"
+            self._why_cut_short = (
+                b"keepstep: the command was cut short, "
+                b"because its parent process on the node ended; run it again\n"
+            )
 
     def end(self) -> None:
-        """Close the socket, which makes the parent kill the command. Files close when no call waits for them any more."""
+        """Close the socket, which makes the parent kill the command.
+
+        Files close when no call waits for them any more.
+        """
         self._ended = True
         with contextlib.suppress(OSError):
             self._link.shutdown(socket.SHUT_RDWR)
@@ -238,7 +290,9 @@ async def _wait_until_ready(fds: list[int], write: bool = False) -> None:
     """Wait until one of the files can be read or written, at most WAIT_S."""
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
-    add, remove = (loop.add_writer, loop.remove_writer) if write else (loop.add_reader, loop.remove_reader)
+    add, remove = (
+        (loop.add_writer, loop.remove_writer) if write else (loop.add_reader, loop.remove_reader)
+    )
     for fd in fds:
         add(fd, ready.set)
     try:

@@ -1,7 +1,8 @@
-"""Holds back a restart until the ended ranks have released their GPUs. The driver may need longer than their processes.
+"""Holds back a restart until the ended ranks have released their GPUs.
 
-We compare the memory that no running process owns with the same number before the first launch. So a desktop or a command of
-``keepstep exec`` delays nothing, and the rule still works in a container, where the driver's pids are not ours.
+The driver may need longer than their processes. We compare the memory that no running process owns
+with the same number before the first launch. So a desktop or a command of ``keepstep exec`` delays
+nothing, and the rule still works in a container, where the driver's pids are not ours.
 """
 
 from __future__ import annotations
@@ -39,25 +40,44 @@ class GpuOccupied(Exception):
 
 @dataclass(frozen=True)
 class UnownedMemory:
-    """The bytes of a GPU that no running process owns, out of ``total``. ``pids``: that the driver lists, but that we don't see running."""
+    """The bytes of a GPU that no running process owns, out of ``total``.
+
+    ``pids``: that the driver lists, but that we don't see running.
+    """
 
     size: int
     total: int
     pids: tuple[int, ...]
 
 
-def gpus_of_job(reading: Mapping[str, Any], vendor: GpuVendor, env: Mapping[str, str]) -> dict[str, Any]:
-    """Return the GPUs of a probe's reading that ``env`` selects by number, UUID or the start of a UUID. Leave out what is in doubt."""
+def gpus_of_job(
+    reading: Mapping[str, Any], vendor: GpuVendor, env: Mapping[str, str]
+) -> dict[str, Any]:
+    """Return the GPUs of a probe's reading that ``env`` selects by number, UUID or the start of a
+    UUID.
+
+    Leave out what is in doubt.
+    """
     names = identify_gpus(vendor, env)
     uuids = tuple(name for name in names if name.startswith("GPU-"))
-    return {index: gpu for index, gpu in reading.items() if index in names or gpu["uuid"].startswith(uuids)}
+    return {
+        index: gpu
+        for index, gpu in reading.items()
+        if index in names or gpu["uuid"].startswith(uuids)
+    }
 
 
 def _measure_unowned(gpu: Mapping[str, Any]) -> UnownedMemory:
-    running = {pid: size for pid, size in gpu["processes"].items() if read_process_state(int(pid)) not in (None, "Z")}
+    running = {
+        pid: size
+        for pid, size in gpu["processes"].items()
+        if read_process_state(int(pid)) not in (None, "Z")
+    }
     # The driver does not read both at the same moment.
     size = max(0, gpu["used"] - sum(running.values()))
-    return UnownedMemory(size, gpu["total"], tuple(int(pid) for pid in gpu["processes"] if pid not in running))
+    return UnownedMemory(
+        size, gpu["total"], tuple(int(pid) for pid in gpu["processes"] if pid not in running)
+    )
 
 
 def _has_trained(rank: RankReport) -> bool:
@@ -72,13 +92,19 @@ def describe_leaked_memory(now: Mapping[str, UnownedMemory], before: Mapping[str
     for index, gpu in now.items():
         more = gpu.size - before.get(index, gpu.size)
         if more > TOLERANCE * gpu.total:
-            owner = f"process {', '.join(map(str, gpu.pids))}" if gpu.pids else "the driver names no process"
+            owner = (
+                f"process {', '.join(map(str, gpu.pids))}"
+                if gpu.pids
+                else "the driver names no process"
+            )
             found.append(f"GPU {index} still holds {more / GB:.1f} GB ({owner})")
     return ", ".join(found)
 
 
 class GpuMemoryGate:
-    def __init__(self, context: NodeContext, launcher: LauncherClient, ranks: RankProcesses) -> None:
+    def __init__(
+        self, context: NodeContext, launcher: LauncherClient, ranks: RankProcesses
+    ) -> None:
         self._context = context
         self._launcher = launcher
         self._ranks = ranks
@@ -97,7 +123,9 @@ class GpuMemoryGate:
             return True
         if self._wait is None or (self._wait.done() and generation != self._generation):
             trained = any(map(_has_trained, self._ranks.reports()))
-            self._wait = asyncio.create_task(run_in_thread(self._await_release, self._vendor, trained))
+            self._wait = asyncio.create_task(
+                run_in_thread(self._await_release, self._vendor, trained)
+            )
         self._generation, wait = generation, self._wait
         await asyncio.wait([wait], timeout=wait_s)
         if wait.done():
@@ -108,28 +136,48 @@ class GpuMemoryGate:
         self._closed.set()
 
     def _await_release(self, vendor: GpuVendor, trained: bool) -> None:
-        """The job may fit beside what is left, so it gets one try. If it then finishes no step, the node is to blame."""
+        """The job may fit beside what is left, so it gets one try.
+
+        If it then finishes no step, the node is to blame.
+        """
         deadline = time.monotonic() + RELEASE_S
         tried = bool(self._tolerated) and not trained
         if trained:  # it fits, so don't wait for the same memory again
             self._before |= self._tolerated
         with closing(self._probe):
-            while (held := describe_leaked_memory(now := self._read(vendor), self._before)) and not tried and time.monotonic() < deadline:
+            while (
+                (held := describe_leaked_memory(now := self._read(vendor), self._before))
+                and not tried
+                and time.monotonic() < deadline
+            ):
                 if self._closed.wait(POLL_S):
                     return
         remedy = "Look for the owner with nvidia-smi or amd-smi, or reset the GPU"
         if held and tried:
-            raise GpuOccupied(f"{held} of ended ranks, and new ranks finished no step beside that. {remedy}")
+            raise GpuOccupied(
+                f"{held} of ended ranks, and new ranks finished no step beside that. {remedy}"
+            )
         if held:
             spec = self._context.spec
             index = self._context.index
             node = next(place.label for place in spec.nodes if place.index == index)
-            text = f"on node {node}, {held} after a wait of {RELEASE_S:g} s. The ranks restart, but may run out of memory. {remedy}"
+            text = (
+                f"on node {node}, {held} after a wait of {RELEASE_S:g} s. "
+                f"The ranks restart, but may run out of memory. {remedy}"
+            )
             self._context.notes.add(spec.processes_on(index)[0], EventReason.LONG_PAUSE, text)
         self._tolerated = {index: gpu.size for index, gpu in now.items() if held}
-        self._before |= {index: min(gpu.size, self._before.get(index, gpu.size)) for index, gpu in now.items()}
+        self._before |= {
+            index: min(gpu.size, self._before.get(index, gpu.size)) for index, gpu in now.items()
+        }
 
     def _read(self, vendor: GpuVendor) -> dict[str, UnownedMemory]:
-        """Return the job's GPUs; none if the driver does not answer. The node's monitor reports that."""
+        """Return the job's GPUs; none if the driver does not answer.
+
+        The node's monitor reports that.
+        """
         reading = self._probe.read(ANSWER_S, f"probes.{vendor.probe}.read_memory")
-        return {index: _measure_unowned(gpu) for index, gpu in gpus_of_job(reading, vendor, self._launcher.variables).items()}
+        return {
+            index: _measure_unowned(gpu)
+            for index, gpu in gpus_of_job(reading, vendor, self._launcher.variables).items()
+        }

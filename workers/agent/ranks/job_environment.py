@@ -15,7 +15,12 @@ from keepstep.reasons import EventReason
 from workers.agent.node_context import NodeContext
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.secrets import Secrets
-from workers.launchers.rank_environment import expand_for_rank, launcher_environment, node_environment, rank_environment
+from workers.launchers.rank_environment import (
+    expand_for_rank,
+    launcher_environment,
+    node_environment,
+    rank_environment,
+)
 from workers.preparation.runtime import PreparedRuntime
 from workers.preparation.working_dir import saved_folder
 
@@ -52,13 +57,21 @@ class JobEnvironment:
         self.job_variables = VariableExpansion(self._context.spec.env, self._node_variables).values
         return self._build_launcher_variables(self.job_variables, runtime, cwd)
 
-    def _build_launcher_variables(self, of_job: dict[str, str], runtime: PreparedRuntime, cwd: Path) -> dict[str, str]:
+    def _build_launcher_variables(
+        self, of_job: dict[str, str], runtime: PreparedRuntime, cwd: Path
+    ) -> dict[str, str]:
         context = self._context
-        nccl_file = configures_interface({**os.environ, **of_job}, cwd, in_container=bool(runtime.prefix))
+        nccl_file = configures_interface(
+            {**os.environ, **of_job}, cwd, in_container=bool(runtime.prefix)
+        )
         spec = replace(context.spec, env=of_job)
-        return launcher_environment(os.environ, spec, context.mark, self._interface, str(context.tmp), runtime, nccl_file)
+        return launcher_environment(
+            os.environ, spec, context.mark, self._interface, str(context.tmp), runtime, nccl_file
+        )
 
-    def prepare_rank(self, number: int, order: LaunchOrder, cwd: Path, staged: str | None) -> StartRank:
+    def prepare_rank(
+        self, number: int, order: LaunchOrder, cwd: Path, staged: str | None
+    ) -> StartRank:
         """Record a rank's variables, and return the message that starts it with them."""
         spec = replace(self._context.spec, env=self.job_variables)
         position, local_rank = divmod(number, spec.resources.processes_per_node)
@@ -71,13 +84,25 @@ class JobEnvironment:
         self.rank_variables[number] = env
         secret_names = list(self.secrets.values)
         exposed_names = find_secrets(spec.env | overrides)
-        return StartRank(number, order.generation, env, secret_names, exposed_names, arguments=list(order.arguments), cold=bool(overrides))
+        return StartRank(
+            number,
+            order.generation,
+            env,
+            secret_names,
+            exposed_names,
+            arguments=list(order.arguments),
+            cold=bool(overrides),
+        )
 
     def _expand_overrides(self, number: int, of_rank: dict[str, str]) -> dict[str, str]:
         """Return the part of the job's ``env`` that differs between this rank and the launcher."""
         spec = self._context.spec
         expansion = expand_for_rank(spec.env, self._node_variables, of_rank)
-        overrides = {name: value for name, value in expansion.values.items() if value != self.job_variables[name]}
+        overrides = {
+            name: value
+            for name, value in expansion.values.items()
+            if value != self.job_variables[name]
+        }
         for text in list(expansion.problems.values())[:MAX_VARIABLE_NOTES]:
             self._note_once(number, EventReason.VARIABLE_IGNORED, text)
         if overrides:

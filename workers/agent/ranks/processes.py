@@ -1,7 +1,8 @@
-"""The rank processes of one node: started through the launcher, watched through their status pages, and reported to the coordinator.
+"""The rank processes of one node: started through the launcher, watched through their status pages,
+and reported to the coordinator.
 
-Only one generation runs at a time. Before we signal a rank, we mark its report as ours. ``stop`` returns only when no process of any rank
-is left.
+Only one generation runs at a time. Before we signal a rank, we mark its report as ours. ``stop``
+returns only when no process of any rank is left.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ LOG_FLUSH_S = 5.0  # at shutdown, for storage to accept the last output
 NOTE_CHARACTERS = 4000
 
 
-def open_ranks(context: NodeContext, environment: JobEnvironment, launcher: LauncherClient) -> RankProcesses:
+def open_ranks(
+    context: NodeContext, environment: JobEnvironment, launcher: LauncherClient
+) -> RankProcesses:
     """Start the threads that capture the ranks' output, and listen to the launcher."""
 
     def note_lost_output(rank: int, text: str) -> None:
@@ -61,7 +64,12 @@ class RankProcesses:
     """Starts, watches and stops the ranks of a node's newest generation."""
 
     def __init__(
-        self, context: NodeContext, environment: JobEnvironment, launcher: LauncherClient, log_pump: LogPump, remote_logs: RemoteLogs | None
+        self,
+        context: NodeContext,
+        environment: JobEnvironment,
+        launcher: LauncherClient,
+        log_pump: LogPump,
+        remote_logs: RemoteLogs | None,
     ) -> None:
         self._context = context
         self._environment = environment
@@ -108,8 +116,11 @@ class RankProcesses:
             self._start(number, order, staged, recent_times=recent_times.get(number))
 
     def restart(self, number: int, restarts: int) -> None:
-        """Replace the process of a serving rank that has restarted ``restarts`` times. If it still runs, kill it: the next call finds it
-        ended, so two never run at once."""
+        """Replace the process of a serving rank that has restarted ``restarts`` times.
+
+        If it still runs, kill it: the next call finds it
+        ended, so two never run at once.
+        """
         rank = self._ranks[number]
         if rank.report.restarts != restarts:
             return
@@ -141,8 +152,18 @@ class RankProcesses:
         spec = self._context.spec
         position, local_rank = divmod(number, spec.resources.processes_per_node)
         place = spec.nodes[position]
-        report = RankReport(number, self._context.index, place.node_id, local_rank, generation, None, RankState.LAUNCHED)
-        report = replace(report, started_at=time.time(), node_name=place.name, role=spec.role_of(number))
+        report = RankReport(
+            number,
+            self._context.index,
+            place.node_id,
+            local_rank,
+            generation,
+            None,
+            RankState.LAUNCHED,
+        )
+        report = replace(
+            report, started_at=time.time(), node_name=place.name, role=spec.role_of(number)
+        )
         if local_rank == 0 and spec.resources.gpus_per_node:
             # As Ray assigned them, whatever the job's `env` claims.
             gpus = identify_gpus(detect_vendor() or NVIDIA, {**NUMBERING, **os.environ})
@@ -180,7 +201,10 @@ class RankProcesses:
         return stuck
 
     def terminate(self) -> None:
-        """Send SIGTERM to each training rank, once. ``keepstep.launcher.termination`` decides which of its processes get it."""
+        """Send SIGTERM to each training rank, once.
+
+        ``keepstep.launcher.termination`` decides which of its processes get it.
+        """
         living = [rank for rank in self._training if rank.report.ended_at is None]
         if all(rank.report.signaled_by_us for rank in living):
             return
@@ -247,20 +271,28 @@ class RankProcesses:
         self._context.notify_change()
 
     def drill(self, fault: str, number: int) -> str:
-        """Inject a fault into a rank. Raises ValueError if the rank is not running or the fault cannot work."""
+        """Inject a fault into a rank.
+
+        Raises ValueError if the rank is not running or the fault cannot work.
+        """
         rank = self._ranks.get(number)
         pid = rank.report.pid if rank is not None and rank.report.ended_at is None else None
         if rank is None or pid is None:
             raise ValueError(f"rank {number} is not running")
         if fault == "hang" and rank.report.serves:
-            raise ValueError(f"rank {number} serves from other threads than the one that this drill blocks; use the drill stop")
+            raise ValueError(
+                f"rank {number} serves from other threads than the one that this drill blocks; "
+                "use the drill stop"
+            )
         previous = rank.report
         rank.report = replace(previous, drill=fault)  # set before the rank's end can be reported
         python = self._launcher.runs_script_in_fork
         limits_silence = self._context.spec.timeouts.silence_s is not None
         hang_is_detected = previous.reports_steps or previous.counted or limits_silence
         try:
-            description, cgroup = inject_fault(fault, pid, python, hang_is_detected=hang_is_detected)
+            description, cgroup = inject_fault(
+                fault, pid, python, hang_is_detected=hang_is_detected
+            )
         except (ValueError, OSError):
             rank.report = previous
             raise
@@ -280,7 +312,9 @@ class RankProcesses:
     @property
     def all_training(self) -> bool:
         """Return whether every training rank is running and has finished a new step."""
-        return all(r.report.new_step_at is not None and r.report.ended_at is None for r in self._training)
+        return all(
+            r.report.new_step_at is not None and r.report.ended_at is None for r in self._training
+        )
 
     @property
     def all_succeeded(self) -> bool:
@@ -300,20 +334,39 @@ class RankProcesses:
         metrics: dict[str, float] = {}
         for rank in map(self._ranks.get, (self._context.spec.world_size - 1, 0)):
             with contextlib.suppress(ValueError):
-                metrics |= rank.status_page.read().metrics if rank is not None and rank.status_page is not None else {}
+                metrics |= (
+                    rank.status_page.read().metrics
+                    if rank is not None and rank.status_page is not None
+                    else {}
+                )
         return metrics
 
     def finished_step(self) -> int:
         """Return the newest step that a rank has finished. Any thread may call it."""
-        return max((status_page.step for rank in list(self._ranks.values()) if (status_page := rank.status_page)), default=0)
+        return max(
+            (
+                status_page.step
+                for rank in list(self._ranks.values())
+                if (status_page := rank.status_page)
+            ),
+            default=0,
+        )
 
     def pids(self) -> dict[int, int]:
         """Return the process of each running rank."""
-        return {n: r.report.pid for n, r in self._ranks.items() if r.report.ended_at is None and r.report.pid is not None}
+        return {
+            n: r.report.pid
+            for n, r in self._ranks.items()
+            if r.report.ended_at is None and r.report.pid is not None
+        }
 
     def ports(self) -> dict[int, int]:
         """Return the rank behind each port of this node, if the strategy gives ranks their own."""
-        return {int(r.order.peers[number].rpartition(":")[2]): number for number, r in self._ranks.items() if r.order.peers}
+        return {
+            int(r.order.peers[number].rpartition(":")[2]): number
+            for number, r in self._ranks.items()
+            if r.order.peers
+        }
 
     def silent(self) -> dict[int, float]:
         """Return the seconds since each rank last reported a step or phase."""
@@ -329,9 +382,15 @@ class RankProcesses:
         return {number: rank.signs.idle_s for number, rank in self._ranks.items()}
 
     def quiet(self) -> dict[int, float]:
-        """Return the seconds since each running rank last printed or used the CPU; empty unless the job sets ``silence_s``."""
+        """Return the seconds since each running rank last printed or used the CPU; empty unless the
+        job sets ``silence_s``.
+        """
         living = {n: r for n, r in self._ranks.items() if r.report.ended_at is None}
-        return {n: r.signs.quiet_s for n, r in living.items()} if self._context.spec.timeouts.silence_s is not None else {}
+        return (
+            {n: r.signs.quiet_s for n, r in living.items()}
+            if self._context.spec.timeouts.silence_s is not None
+            else {}
+        )
 
     def read_status_pages(self, only_urgent: bool = False) -> None:
         """Update the reports from the status pages. Urgent changes wake the coordinator."""
@@ -341,8 +400,14 @@ class RankProcesses:
             if rank.report.ended_at is None:
                 read(rank)
                 if rank.report.pid is not None:
-                    rank.signs.sample(rank.report.pid, self._log_pump.progress(number), self._context.spec.timeouts.silence_s is not None)
-        if self._read_notes() or previous != [(urgent_fields(r.report), r.verdict) for r in self._ranks.values()]:
+                    rank.signs.sample(
+                        rank.report.pid,
+                        self._log_pump.progress(number),
+                        self._context.spec.timeouts.silence_s is not None,
+                    )
+        if self._read_notes() or previous != [
+            (urgent_fields(r.report), r.verdict) for r in self._ranks.values()
+        ]:
             self._context.notify_change()
 
     def _read_notes(self) -> bool:
@@ -366,7 +431,11 @@ class RankProcesses:
 
     def list_status_pages(self) -> list[Path]:
         """Return the files of the running ranks' status pages."""
-        return [self._context.shm_files.status_page(number) for number in self.pids() if self._ranks[number].status_page]
+        return [
+            self._context.shm_files.status_page(number)
+            for number in self.pids()
+            if self._ranks[number].status_page
+        ]
 
     def link_status_pages(self) -> None:
         for number in self.pids():
@@ -375,7 +444,14 @@ class RankProcesses:
     def training_status_page(self, number: int) -> StatusPage | None:
         """Return the status page of a rank that is running and has reported a step."""
         rank = self._ranks.get(number)
-        return rank.status_page if rank and rank.report.step and not rank.report.counted and rank.report.ended_at is None else None
+        return (
+            rank.status_page
+            if rank
+            and rank.report.step
+            and not rank.report.counted
+            and rank.report.ended_at is None
+            else None
+        )
 
     # requests to running ranks
 

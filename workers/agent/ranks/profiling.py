@@ -39,11 +39,19 @@ class ProfileCollector:
         self._busy: set[int] = set()
 
     async def accept(self, profile: Profile) -> None:
-        """Record the request. ``take`` must follow. Raises ValueError if the rank cannot be profiled now."""
+        """Record the request.
+
+        ``take`` must follow. Raises ValueError if the rank cannot be profiled now.
+        """
         if self._status_page(profile) is None:
-            raise ValueError(f"rank {profile.rank} reports no steps at the moment. A profile needs a running script that calls run.step()")
+            raise ValueError(
+                f"rank {profile.rank} reports no steps at the moment. "
+                "A profile needs a running script that calls run.step()"
+            )
         if profile.rank in self._busy:
-            raise ValueError(f"rank {profile.rank} is already being profiled. Wait until that profile is ready")
+            raise ValueError(
+                f"rank {profile.rank} is already being profiled. Wait until that profile is ready"
+            )
         self._busy.add(profile.rank)
         try:
             await run_in_thread(self._record, profile, limit_s=ACCEPT_S)
@@ -53,13 +61,20 @@ class ProfileCollector:
 
     async def take(self, profile: Profile) -> None:
         """Get the trace, store it, and remove it from this node."""
-        folder, link = self._context.tmp / f"trace-{profile.id}", self._context.shm_files.trace(profile.rank)
+        folder, link = (
+            self._context.tmp / f"trace-{profile.id}",
+            self._context.shm_files.trace(profile.rank),
+        )
         try:
             folder.mkdir()
             link.unlink(missing_ok=True)
             link.symlink_to(folder)
             traced = await self._traced(profile)
-            profile = await run_in_thread(self._store, profile, folder, limit_s=UPLOAD_S) if traced else self._failed(profile, INTERRUPTED)
+            profile = (
+                await run_in_thread(self._store, profile, folder, limit_s=UPLOAD_S)
+                if traced
+                else self._failed(profile, INTERRUPTED)
+            )
         except Exception as error:
             profile = self._failed(profile, _explain_store_failure(error))
         finally:
@@ -70,11 +85,17 @@ class ProfileCollector:
             try:
                 return await run_in_thread(self._record, profile)
             except Exception as error:
-                _log.warning("cannot record the outcome of profile %s; trying again: %s", profile.id, error)
+                _log.warning(
+                    "cannot record the outcome of profile %s; trying again: %s", profile.id, error
+                )
                 await asyncio.sleep(RETRY_S)
 
     def _status_page(self, profile: Profile) -> StatusPage | None:
-        return self._ranks.training_status_page(profile.rank) if self._ranks.generation == profile.generation else None
+        return (
+            self._ranks.training_status_page(profile.rank)
+            if self._ranks.generation == profile.generation
+            else None
+        )
 
     async def _traced(self, profile: Profile) -> bool:
         """Ask the rank, and return whether it answered before it ended."""
@@ -89,26 +110,51 @@ class ProfileCollector:
 
     def _store(self, profile: Profile, folder: Path) -> Profile:
         steps, problem = read_rank_json(folder / RESULT, tuple[int | None, str | None])
-        found = [(path, suffix) for suffix in SUFFIXES for path in folder.rglob(f"*{suffix.removesuffix('.gz')}")]
+        found = [
+            (path, suffix)
+            for suffix in SUFFIXES
+            for path in folder.rglob(f"*{suffix.removesuffix('.gz')}")
+        ]
         if problem or not found:
-            return self._failed(profile, problem or "the profiler wrote no trace. Check the rank's log, and the disk space on its node")
+            return self._failed(
+                profile,
+                problem
+                or (
+                    "the profiler wrote no trace. "
+                    "Check the rank's log, and the disk space on its node"
+                ),
+            )
         path, suffix = found[0]
         chunks = LocalFolder(path.parent).read(path.name)
-        size = self._write(profile.id + suffix, _gzip_chunks(chunks) if suffix.endswith(".gz") else chunks)
-        return replace(profile, state=ProfileState.READY, steps=steps, file=profile.id + suffix, bytes=size)
+        size = self._write(
+            profile.id + suffix, _gzip_chunks(chunks) if suffix.endswith(".gz") else chunks
+        )
+        return replace(
+            profile, state=ProfileState.READY, steps=steps, file=profile.id + suffix, bytes=size
+        )
 
     def _failed(self, profile: Profile, problem: str) -> Profile:
-        return replace(profile, state=ProfileState.FAILED, problem=self._context.mask.text(problem)[:PROBLEM_CHARACTERS])
+        return replace(
+            profile,
+            state=ProfileState.FAILED,
+            problem=self._context.mask.text(problem)[:PROBLEM_CHARACTERS],
+        )
 
     def _record(self, profile: Profile) -> None:
-        self._write(f"{profile.id}.json", iter([json.dumps(asdict(profile), ensure_ascii=False).encode(errors="replace")]))
+        self._write(
+            f"{profile.id}.json",
+            iter([json.dumps(asdict(profile), ensure_ascii=False).encode(errors="replace")]),
+        )
 
     def _write(self, name: str, chunks: Iterator[bytes]) -> int:
         return open_folder(self._context.spec.storage_url).child(FOLDER).write(name, chunks)[0]
 
 
 def _explain_store_failure(error: Exception) -> str:
-    return f"the profile cannot be stored: {str(error) or 'no answer in time'}. Check the job's storage, and the disk space on the node"
+    return (
+        f"the profile cannot be stored: {str(error) or 'no answer in time'}. "
+        "Check the job's storage, and the disk space on the node"
+    )
 
 
 def _gzip_chunks(chunks: Iterator[bytes]) -> Iterator[bytes]:

@@ -19,7 +19,10 @@ _ROUTINE = (RankPhase.COMPILE, RankPhase.EVAL, RankPhase.SAVE)
 
 @dataclass(frozen=True)
 class StepTimeWindow:
-    """The ``recent`` times of a rank: its totals minus those at ``start``. It begins with the previous generation's, if there are any."""
+    """The ``recent`` times of a rank: its totals minus those at ``start``.
+
+    It begins with the previous generation's, if there are any.
+    """
 
     recent: StepTimes | None = None
     start: StepTimes = _ZERO
@@ -27,7 +30,9 @@ class StepTimeWindow:
 
     def moved(self, totals: StepTimes | None) -> StepTimeWindow:
         """Return the window that ends at ``totals``."""
-        if totals is None or (self.recent is not None and totals.steps < ENOUGH_STEPS <= self.recent.steps):
+        if totals is None or (
+            self.recent is not None and totals.steps < ENOUGH_STEPS <= self.recent.steps
+        ):
             return self
         newest = _subtract_times(self.next_start, totals)
         if newest.seconds - newest.between_steps >= WINDOW_S and newest.steps >= ENOUGH_STEPS:
@@ -36,17 +41,24 @@ class StepTimeWindow:
 
 
 def _subtract_times(start: StepTimes, end: StepTimes) -> StepTimes:
-    fields: dict[str, Any] = {name: None if value is None else value - (getattr(start, name) or 0) for name, value in vars(end).items()}
+    fields: dict[str, Any] = {
+        name: None if value is None else value - (getattr(start, name) or 0)
+        for name, value in vars(end).items()
+    }
     return StepTimes(**fields)
 
 
 def apply_status_page(report: RankReport, status_page: StatusView, await_step: int) -> RankReport:
-    """Return the report with the status page's values. ``await_step``: the first step that no earlier generation has finished."""
+    """Return the report with the status page's values.
+
+    ``await_step``: the first step that no earlier generation has finished.
+    """
     new = [at for step, at in status_page.steps if step >= await_step]
     return replace(
         report,
         state=RankState.RUNNING
-        if (status_page.step or status_page.phase is RankPhase.SERVE) and report.state == RankState.LAUNCHED
+        if (status_page.step or status_page.phase is RankPhase.SERVE)
+        and report.state == RankState.LAUNCHED
         else report.state,
         phase=status_page.phase,
         phase_at=status_page.phase_at,
@@ -74,7 +86,10 @@ def apply_status_page(report: RankReport, status_page: StatusView, await_step: i
 
 
 def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int) -> RankReport:
-    """Return the report with the steps from the page for counted ones. If the script loaded no step, we wait only for its first."""
+    """Return the report with the steps from the page for counted ones.
+
+    If the script loaded no step, we wait only for its first.
+    """
     loaded = counted.restored if counted.restored_at else None
     new = (at for step, at in counted.steps if step >= await_step)
     return replace(
@@ -89,16 +104,23 @@ def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int
         times=counted.times,
         step_seconds=statistics.median(counted.gaps) if counted.gaps else None,
         first_step_at=counted.first_step_at,
-        new_step_at=report.new_step_at or (min(new, default=None) if loaded else counted.first_step_at),
+        new_step_at=report.new_step_at
+        or (min(new, default=None) if loaded else counted.first_step_at),
     )
 
 
 def find_updates(status_page: StatusView, counted: StatusView | None) -> CountedUpdates | None:
     """Return the counted updates, unless a reported step or a restore has followed them."""
-    if counted is None or counted.step_at is None or counted.step_at < max(status_page.step_at or 0.0, status_page.restored_at or 0.0):
+    if (
+        counted is None
+        or counted.step_at is None
+        or counted.step_at < max(status_page.step_at or 0.0, status_page.restored_at or 0.0)
+    ):
         return None
     loaded = counted.restored if counted.restored_at else None
-    return CountedUpdates(counted.step, loaded, counted.first_step_at or counted.step_at, counted.step_at)
+    return CountedUpdates(
+        counted.step, loaded, counted.first_step_at or counted.step_at, counted.step_at
+    )
 
 
 def urgent_fields(report: RankReport) -> tuple[object, ...]:

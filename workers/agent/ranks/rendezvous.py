@@ -13,7 +13,10 @@ OPEN_TIMEOUT_S = 10.0
 
 
 class RendezvousStores:
-    """``send`` sends an order to the launcher and raises ConnectionError if it is gone. ``secret`` signs what ranks write to a store."""
+    """``send`` sends an order to the launcher and raises ConnectionError if it is gone.
+
+    ``secret`` signs what ranks write to a store.
+    """
 
     def __init__(self, send: Callable[[LauncherOrder], None]) -> None:
         self.secret = secrets.token_hex(16)
@@ -25,7 +28,10 @@ class RendezvousStores:
         return generation in self._ports
 
     async def open(self, generation: int, host: str) -> int:
-        """Start the generation's store if necessary, and return its port once it listens. Raises ConnectionError, TimeoutError."""
+        """Start the generation's store if necessary, and return its port once it listens.
+
+        Raises ConnectionError, TimeoutError.
+        """
         if generation not in self._ports:
             block = PortBlock(host)
             try:

@@ -1,4 +1,6 @@
-"""One rank process as its agent sees it: the report, kept up to date from the status page and the exit."""
+"""One rank process as its agent sees it: the report, kept up to date from the status page and the
+exit.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,12 @@ from keepstep.protocol.verification import read_verdict
 from keepstep.rank.claim import NestedLauncher
 from keepstep.rank.reporting.errors import read_error
 from keepstep.system.process_tree import read_process_state
-from workers.agent.ranks.rank_reports import StepTimeWindow, apply_counted_steps, apply_status_page, find_updates
+from workers.agent.ranks.rank_reports import (
+    StepTimeWindow,
+    apply_counted_steps,
+    apply_status_page,
+    find_updates,
+)
 from workers.contract.agent_messages import LaunchOrder, MergedVerdict
 from workers.contract.messages import RankReport, RankState
 from workers.evidence.liveness import LivenessTracker
@@ -51,9 +58,17 @@ class WatchedRank:
     _stepping: StatusPage | None = None  # the page whose further steps are routine
 
     def follow(self) -> None:
-        """Like ``read_status_page``, but routine steps only count as signs of life. They reach the report with the next reading."""
+        """Like ``read_status_page``, but routine steps only count as signs of life.
+
+        They reach the report with the next reading.
+        """
         outline = self._read_outline()
-        if self.status_page is None or outline is None or outline != self._outline or time.monotonic() - self._read_at > REPORT_AGE_S:
+        if (
+            self.status_page is None
+            or outline is None
+            or outline != self._outline
+            or time.monotonic() - self._read_at > REPORT_AGE_S
+        ):
             self.read_status_page()
             return
         if self._stepping is not None:
@@ -62,10 +77,16 @@ class WatchedRank:
         self._read_verdict()
 
     def _read_outline(self) -> object:
-        """Return a value that changes with all that is urgent; None if only a complete reading can tell."""
+        """Return a value that changes with all that is urgent; None if only a complete reading can
+        tell.
+        """
         report = self.report
         pages = [page for page in (self.status_page, self.counted_page) if page]
-        if report.failed_at or report.phase is RankPhase.RESTORE or any(page.is_truncated for page in pages):
+        if (
+            report.failed_at
+            or report.phase is RankPhase.RESTORE
+            or any(page.is_truncated for page in pages)
+        ):
             return None
         if not report.reports_steps and self.counted_page is None and self._read_counted():
             return None
@@ -73,7 +94,9 @@ class WatchedRank:
             protection = read_rank_file(self._protection_file)
         except OSError:
             protection = None
-        return protection, [(page.read_outline(), None if page is self._stepping else page.step) for page in pages]
+        return protection, [
+            (page.read_outline(), None if page is self._stepping else page.step) for page in pages
+        ]
 
     @cached_property
     def _protection_file(self) -> Path:
@@ -138,20 +161,31 @@ class WatchedRank:
         self.report = replace(
             shown,
             protection=_read_optional(self._protection_file, ProtectionReport),
-            first_update=_read_optional(files.first_update(report.rank), FirstUpdate) if updates else None,
+            first_update=_read_optional(files.first_update(report.rank), FirstUpdate)
+            if updates
+            else None,
             updates=updates if report.rank == 0 else None,
             recent_times=self.window.recent,
             error=read_error(files.error(report.rank)) if status_page.failed_at else report.error,
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
-            os_state=read_process_state(report.pid) if report.pid and report.ended_at is None else None,
+            os_state=read_process_state(report.pid)
+            if report.pid and report.ended_at is None
+            else None,
         )
         if status_page.failed_at is not None:  # after a GPU error, the process may never exit
-            self.report = replace(self.report, last_words=self.last_words.find_failure_lines(status_page.failed_at, self.report.step_at))
+            self.report = replace(
+                self.report,
+                last_words=self.last_words.find_failure_lines(
+                    status_page.failed_at, self.report.step_at
+                ),
+            )
 
     def link_status_page(self) -> None:
-        """Give a removed status page its name back, for code that opens it later. The processes that have mapped it would miss a copy.
+        """Give a removed status page its name back, for code that opens it later.
 
-        The rank's descriptor comes first, because a job with a Unix user cannot open those of its agent."""
+        The processes that have mapped it would miss a copy. The rank's descriptor comes first,
+        because a job with a Unix user cannot open those of its agent.
+        """
         path = NodeFiles(self.shm).status_page(self.report.rank)
         for pid in (self.report.pid, os.getpid()):
             for descriptor in glob.glob(f"/proc/{pid}/fd/*"):
@@ -166,12 +200,16 @@ class WatchedRank:
             return
         verdict = read_verdict(self.shm, self.report.rank, self.report.generation)
         if verdict:
-            self.verdict = MergedVerdict(verdict, self.report.rank, answered=1, compared=int(verdict.step is not None))
+            self.verdict = MergedVerdict(
+                verdict, self.report.rank, answered=1, compared=int(verdict.step is not None)
+            )
 
     def _read_counted(self) -> StatusView | None:
         """Return the steps that were counted in this generation, if any."""
         with contextlib.suppress(OSError, ValueError):
-            page = self.counted_page or StatusPage.open(NodeFiles(self.shm).counted_steps(self.report.rank))
+            page = self.counted_page or StatusPage.open(
+                NodeFiles(self.shm).counted_steps(self.report.rank)
+            )
             view = page.read()
             if view.generation == self.report.generation and view.step:
                 self.counted_page = page
@@ -179,9 +217,16 @@ class WatchedRank:
         return None
 
     def record_exit(self, at: float, code: int, tail: str) -> None:
-        """Complete the report. ``code`` is negative for a signal; ``tail`` is the rank's last output."""
+        """Complete the report.
+
+        ``code`` is negative for a signal; ``tail`` is the rank's last output.
+        """
         self.read_status_page()
-        if code == 0 and self.report.error is not None and self.report.error.type == NestedLauncher.__name__:
+        if (
+            code == 0
+            and self.report.error is not None
+            and self.report.error.type == NestedLauncher.__name__
+        ):
             code = 1  # a training was refused, and a shell's `wait` hides that
         if code == 0 and self.is_terminated and not self.report.signaled_by_us:
             # As from a node that shuts down; the script has left its loop early.
@@ -196,12 +241,20 @@ class WatchedRank:
             tail=tail if code != 0 else tail[-1000:],
             os_state=None,
             oom_killed=self.signs.oom_killed() if code != 0 else None,
-            disk_full=self.report.disk_full or (describe_full_disks(self.folders) if code > 0 and not self.report.signaled_by_us else None),
+            disk_full=self.report.disk_full
+            or (
+                describe_full_disks(self.folders)
+                if code > 0 and not self.report.signaled_by_us
+                else None
+            ),
         )
         if code != 0:
             # A core dump can take minutes.
             failed_at = self.report.failed_at or (at if code > 0 else self.last_words.printed_at)
-            self.report = replace(self.report, last_words=self.last_words.find_failure_lines(failed_at, self.report.step_at))
+            self.report = replace(
+                self.report,
+                last_words=self.last_words.find_failure_lines(failed_at, self.report.step_at),
+            )
 
 
 def _read_optional(file: Path, kind: type) -> Any:

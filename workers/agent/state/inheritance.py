@@ -1,6 +1,8 @@
-"""Takes over the snapshots that a lost attempt left on this node, and records which history the node's snapshots belong to.
+"""Takes over the snapshots that a lost attempt left on this node, and records which history the
+node's snapshots belong to.
 
-The agent does this as the job's Unix user. It trusts the files no more than those of its own ranks: they are verified when they are used.
+The agent does this as the job's Unix user. It trusts the files no more than those of its own ranks:
+they are verified when they are used.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ class SnapshotInheritance:
         self.lineage = self._read_lineage(shm)
 
     def take_over(self, spec: GroupSpec) -> SnapshotLineage | None:
-        """Rename the newest folder of a lost attempt to this agent's, which must be empty. Return its lineage, or None if there is none."""
+        """Rename the newest folder of a lost attempt to this agent's, which must be empty.
+
+        Return its lineage, or None if there is none.
+        """
         if spec.inherits is None or not is_own_folder(self._shm.parent):
             return None
         owner = self._shm.name.partition("@")[2]
@@ -62,15 +67,27 @@ class SnapshotInheritance:
 
     def begin(self, attempt: int, generation: int, restored: int) -> None:
         """Call it before the ranks restore, once all steps after ``restored`` are gone."""
-        self.record(SnapshotLineage((attempt, generation), self.lineage.generation if self.lineage else None, restored))
+        self.record(
+            SnapshotLineage(
+                (attempt, generation), self.lineage.generation if self.lineage else None, restored
+            )
+        )
 
     def drop(self, ranks: Sequence[int], successor: SnapshotLineage | None) -> None:
-        """Remove what is not part of the history of ``successor``. Call it after a survey, while no rank runs."""
+        """Remove what is not part of the history of ``successor``.
+
+        Call it after a survey, while no rank runs.
+        """
         step, files = successor.restored if successor else 0, NodeFiles(self._shm)
         discard_newer(self._shm, ranks, step)
         drop_newer_copies(self._shm, step)
         drop_parity(self._shm, lambda head: head.step <= step)
-        state = (files.snapshot("*", "*"), files.sketch("*", "*"), files.finished_stage("*"), files.replica_digests("*"))
+        state = (
+            files.snapshot("*", "*"),
+            files.sketch("*", "*"),
+            files.finished_stage("*"),
+            files.replica_digests("*"),
+        )
         for pattern in () if step else state:
             for path in self._shm.glob(pattern.name):
                 remove_own(path)
@@ -79,7 +96,9 @@ class SnapshotInheritance:
         self.lineage, file = lineage, NodeFiles(self._shm).lineage()
         if lineage is not None:
             with contextlib.suppress(OSError):
-                write_atomically(file, json.dumps(asdict(_LineageRecord(self._node_name, lineage))).encode())
+                write_atomically(
+                    file, json.dumps(asdict(_LineageRecord(self._node_name, lineage))).encode()
+                )
                 return
         remove_own(file)  # no attempt inherits a folder without it
 
@@ -92,8 +111,14 @@ class SnapshotInheritance:
 
 
 def _identify(node_name: str) -> str:
-    """The built-in cluster has its own shared memory, and its node local-1 takes the machine's name while others can join."""
-    return "local-1" if CLUSTER_MARK in os.environ and not re.fullmatch(r"local-\d+", node_name) else node_name
+    """The built-in cluster has its own shared memory, and its node local-1 takes the machine's name
+    while others can join.
+    """
+    return (
+        "local-1"
+        if CLUSTER_MARK in os.environ and not re.fullmatch(r"local-\d+", node_name)
+        else node_name
+    )
 
 
 def _has_snapshots(folder: Path, ranks: Sequence[int]) -> bool:
@@ -101,7 +126,10 @@ def _has_snapshots(folder: Path, ranks: Sequence[int]) -> bool:
 
 
 def _is_before(folder: Path, attempt: int) -> bool:
-    """A late call can create an agent of an attempt that has ended. It must not touch a later one."""
+    """A late call can create an agent of an attempt that has ended.
+
+    It must not touch a later one.
+    """
     number = folder.name.split(".")[1]
     return number.isdecimal() and int(number) < attempt
 
@@ -110,8 +138,16 @@ def _reduce_to_state(folder: Path, lineage: SnapshotLineage) -> None:
     """Remove all that concerns only the old processes, and all links and pipes. Raises OSError."""
     files = NodeFiles(folder)
     received = read_backups(folder, lineage.generation[1])
-    state = (files.snapshot("*", "*"), files.parity("*", "*"), files.sketch("*", "*"), files.finished_stage("*"))
-    patterns = [path.name for path in (*state, files.metrics("*"), files.replica_digests("*"), files.lineage())]
+    state = (
+        files.snapshot("*", "*"),
+        files.parity("*", "*"),
+        files.sketch("*", "*"),
+        files.finished_stage("*"),
+    )
+    patterns = [
+        path.name
+        for path in (*state, files.metrics("*"), files.replica_digests("*"), files.lineage())
+    ]
     copies = set(filter(is_own_folder, folder.glob(files.copies("*").name)))
     for path in {path for parent in (folder, *copies) for path in parent.iterdir()} - copies:
         if path.is_symlink() or not path.is_file() or not any(map(path.match, patterns)):

@@ -27,7 +27,13 @@ from workers.replication.stripes import serve_stripes
 class NodeSnapshots:
     """Lists a node's snapshots, serves them to other nodes, and gets them ready for a restore."""
 
-    def __init__(self, context: NodeContext, inheritance: SnapshotInheritance, inbox: SnapshotInbox, redundancy: RedundancyManager) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        inheritance: SnapshotInheritance,
+        inbox: SnapshotInbox,
+        redundancy: RedundancyManager,
+    ) -> None:
         self._context = context
         self._inbox = inbox
         self._parity = ParityWriter(context.shm)  # each launch makes a new one
@@ -42,7 +48,9 @@ class NodeSnapshots:
         spec = context.spec
         ranks = context.training_ranks
         self.survey = SnapshotSurvey(context.shm, ranks, spec.world_size, spec.first_generation - 2)
-        self.staging = CheckpointStager(context.shm, ranks, spec.world_size, spec.timeouts.start_s, context.storage.reading)
+        self.staging = CheckpointStager(
+            context.shm, ranks, spec.world_size, spec.timeouts.start_s, context.storage.reading
+        )
         self.shares = ShareWriter(spec, context.index, context.shm, context.storage.require_mounted)
         self.fetch = StateFetch(context.shm, context.index, spec, context.notify_change)
 

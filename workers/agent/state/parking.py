@@ -1,7 +1,8 @@
 """Carries unsaved snapshots through a reboot, if no group is left that could write them to storage.
 
-A node that stops copies them from shared memory to its cache, and its next start puts them back. The job's next attempt then inherits and
-verifies them as usual. If the job no longer needs them, the search for orphans removes them.
+A node that stops copies them from shared memory to its cache, and its next start puts them back.
+The job's next attempt then inherits and verifies them as usual. If the job no longer needs them,
+the search for orphans removes them.
 In shared memory, we act with the rights of the job's user, and follow no link.
 """
 
@@ -54,23 +55,38 @@ class SnapshotParking:
 
     def list_in_memory(self) -> list[KeptFolder]:
         """Return the folders of all nodes that use this shared memory."""
-        roots = list_user_folders(self._shm) | ({self._shm: os.geteuid()} if is_own_folder(self._shm) else {})
+        roots = list_user_folders(self._shm) | (
+            {self._shm: os.geteuid()} if is_own_folder(self._shm) else {}
+        )
         found = []
         for root, uid in roots.items():
             with suppress(OSError), _rights_of(uid):
-                found += [folder for folder in _list_folders(root, uid) if os.path.lexists(NodeFiles(folder.path).lineage())]
+                found += [
+                    folder
+                    for folder in _list_folders(root, uid)
+                    if os.path.lexists(NodeFiles(folder.path).lineage())
+                ]
         return found
 
     def find_unsaved(self, saved: Collection[str]) -> list[KeptFolder]:
-        """Return this node's folders with snapshots, except those of the groups that have ``saved`` their state."""
-        return [folder for folder in self.list_in_memory() if folder.key not in saved and self._is_of_this_node(folder)]
+        """Return this node's folders with snapshots, except those of the groups that have ``saved``
+        their state.
+        """
+        return [
+            folder
+            for folder in self.list_in_memory()
+            if folder.key not in saved and self._is_of_this_node(folder)
+        ]
 
     def _is_of_this_node(self, folder: KeptFolder) -> bool:
         with _rights_of(folder.uid):
             return SnapshotInheritance(folder.path, self._node_name).lineage is not None
 
     def park(self, folder: KeptFolder, check_time: Callable[[], None]) -> None:
-        """Copy a folder to disk. ``check_time`` is called often, and may raise to give up. Raises OSError."""
+        """Copy a folder to disk.
+
+        ``check_time`` is called often, and may raise to give up. Raises OSError.
+        """
         make_private(self._cache)
         fresh = self._parked / str(folder.uid) / INCOMPLETE
         shutil.rmtree(fresh, ignore_errors=True)
@@ -80,7 +96,9 @@ class SnapshotParking:
             for name in names:
                 check_time()
                 with _rights_of(folder.uid):
-                    descriptor = os.open(folder.path / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+                    descriptor = os.open(
+                        folder.path / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+                    )
                 with open(descriptor, "rb") as source:
                     self._count_holes(os.fstat(descriptor), folder.uid)
                     self._write_to_disk(source, fresh / name, check_time)
@@ -90,7 +108,9 @@ class SnapshotParking:
             shutil.rmtree(fresh, ignore_errors=True)
 
     def _count_holes(self, info: os.stat_result, uid: int) -> None:
-        """Holes cost a job nothing, but their copy takes disk, memory and the time of other jobs."""
+        """Holes cost a job nothing, but their copy takes disk, memory and the time of
+        other jobs.
+        """
         self._hole_bytes[uid] += max(0, info.st_size - info.st_blocks * 512)
         if self._hole_bytes[uid] > MAX_HOLE_BYTES:
             raise OSError("its user keeps large sparse files beside them")
@@ -101,7 +121,10 @@ class SnapshotParking:
             while chunk := source.read(CHUNK_BYTES):
                 check_time()
                 disk = shutil.disk_usage(path.parent)
-                if self._written_bytes + len(chunk) >= CHUNK_BYTES and disk.free < FREE_SHARE * disk.total:
+                if (
+                    self._written_bytes + len(chunk) >= CHUNK_BYTES
+                    and disk.free < FREE_SHARE * disk.total
+                ):
                     raise OSError(f"the disk of {self._cache} is nearly full")
                 self._written_bytes += target.write(chunk)
             target.flush()
@@ -133,13 +156,26 @@ def _rights_of(uid: int) -> AbstractContextManager[None]:
 
 
 def _list_folders(root: Path, uid: int) -> list[KeptFolder]:
-    return [KeptFolder(path, mark[1], uid) for path in root.iterdir() if (mark := _MARK.fullmatch(path.name)) and not path.is_symlink()]
+    return [
+        KeptFolder(path, mark[1], uid)
+        for path in root.iterdir()
+        if (mark := _MARK.fullmatch(path.name)) and not path.is_symlink()
+    ]
 
 
 def _list_files(folder: Path) -> list[Path]:
     """Return the plain files of a node's folder and of its copies, relative to it."""
-    copies = (path for path in folder.glob(NodeFiles(folder).copies("*").name) if stat.S_ISDIR(path.lstat().st_mode))
-    return [path.relative_to(folder) for parent in (folder, *copies) for path in parent.iterdir() if stat.S_ISREG(path.lstat().st_mode)]
+    copies = (
+        path
+        for path in folder.glob(NodeFiles(folder).copies("*").name)
+        if stat.S_ISDIR(path.lstat().st_mode)
+    )
+    return [
+        path.relative_to(folder)
+        for parent in (folder, *copies)
+        for path in parent.iterdir()
+        if stat.S_ISREG(path.lstat().st_mode)
+    ]
 
 
 def _copy_to_memory(folder: KeptFolder, fresh: Path) -> None:

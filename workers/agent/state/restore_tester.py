@@ -1,4 +1,7 @@
-"""Runs the restore test on this node's share of a checkpoint. A test gives way to a restart at once."""
+"""Runs the restore test on this node's share of a checkpoint.
+
+A test gives way to a restart at once.
+"""
 
 from __future__ import annotations
 
@@ -21,22 +24,35 @@ class RestoreTester:
         self._shm = shm
         self._over: asyncio.Future[None] | None = None  # of the running test
 
-    async def run(self, url: str, step: int, ranks: Sequence[int], world_size: int) -> RestoreTestResult | None:
-        """Test a checkpoint for this node's ``ranks``. Returns None if another test is running, or if this one was ended or timed out."""
+    async def run(
+        self, url: str, step: int, ranks: Sequence[int], world_size: int
+    ) -> RestoreTestResult | None:
+        """Test a checkpoint for this node's ``ranks``.
+
+        Returns None if another test is running, or if this one was ended or timed out.
+        """
         if self._over is not None:
             return None
         begun = time.monotonic()
         abandoned = threading.Event()
         over = self._over = asyncio.get_running_loop().create_future()
-        reading = asyncio.create_task(run_in_thread(try_restoring_share, url, self._shm, step, ranks, world_size, abandoned))
+        reading = asyncio.create_task(
+            run_in_thread(try_restoring_share, url, self._shm, step, ranks, world_size, abandoned)
+        )
         try:
-            await asyncio.wait((reading, over), timeout=TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(
+                (reading, over), timeout=TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED
+            )
             if over.done() or not reading.done():
                 return None
             return RestoreTestResult(time.monotonic() - begun, compared=reading.result())
         except Exception as error:  # storage libraries raise many types
             problem = classify_read_error(error)
-            return RestoreTestResult(time.monotonic() - begun, problem.text, damaged=problem.why is RestoreRejection.DAMAGED)
+            return RestoreTestResult(
+                time.monotonic() - begun,
+                problem.text,
+                damaged=problem.why is RestoreRejection.DAMAGED,
+            )
         finally:
             self._over = None
             abandoned.set()

@@ -1,9 +1,11 @@
-"""Write this node's share of a checkpoint from pinned snapshots, in a thread, while training continues. Read it back.
+"""Write this node's share of a checkpoint from pinned snapshots, in a thread, while training
+continues.
 
-For a final checkpoint, the node may first fetch snapshots: its own, or those of an absent node, whose share it then writes too.
+Read it back. For a final checkpoint, the node may first fetch snapshots: its own, or those of an
+absent node, whose share it then writes too.
 
-Only one write at a time has a caller that waits for it. An abandoned write stops at its next piece. If storage hangs, it cannot stop, so we
-allow at most MAX_HANGING of those.
+Only one write at a time has a caller that waits for it. An abandoned write stops at its next piece.
+If storage hangs, it cannot stop, so we allow at most MAX_HANGING of those.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ SKETCH_WRITE_S = 10.0
 
 
 class ShareWrite:
-    """A write in progress. ``abandoned`` releases its caller at once and ends the write at its next piece."""
+    """A write in progress.
+
+    ``abandoned`` releases its caller at once and ends the write at its next piece.
+    """
 
     def __init__(self, order: WriteShare) -> None:
         self.order = order
@@ -54,7 +59,13 @@ class ShareWrite:
 class ShareWriter:
     """Writes the shares of one node."""
 
-    def __init__(self, spec: GroupSpec, index: int, shm: Path, require_mounted: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        spec: GroupSpec,
+        index: int,
+        shm: Path,
+        require_mounted: Callable[[], None] = lambda: None,
+    ) -> None:
         self._require_mounted = require_mounted
         self._spec = spec
         self._index = index
@@ -70,16 +81,26 @@ class ShareWriter:
         return self._writing.progress if self._writing else None
 
     async def write(self, order: WriteShare) -> list[NodeShare]:
-        """Write the shares, or join the same write if an earlier coordinator started it. Raises StateError, OSError."""
+        """Write the shares, or join the same write if an earlier coordinator started it.
+
+        Raises StateError, OSError.
+        """
         current = self._writing
-        if current is not None and replace(current.order, repairs=order.repairs) == order and not current.abandoned.is_set():
+        if (
+            current is not None
+            and replace(current.order, repairs=order.repairs) == order
+            and not current.abandoned.is_set()
+        ):
             shares = await self._wait_for(current)
             if current.order == order:  # otherwise a node was lost meanwhile
                 return shares
         self.stuck = [w for w in self.stuck if not w.done]
         if len(self.stuck) >= MAX_HANGING:
             url = self._spec.storage_url
-            raise TimeoutError(f"{len(self.stuck)} earlier writes still wait for {url}; KeepStep retries when it responds")
+            raise TimeoutError(
+                f"{len(self.stuck)} earlier writes still wait for {url}; "
+                "KeepStep retries when it responds"
+            )
         writing = self._writing = ShareWrite(order)
         writing.work = asyncio.create_task(run_in_thread(self._write, writing))
         return await self._wait_for(writing)
@@ -103,13 +124,19 @@ class ShareWriter:
                 self._writing = None
 
     async def add_sketches(self, order: WriteShare, is_training: Callable[[], bool]) -> None:
-        """Add the ranks' sketches to a written share. Those of a step that has not finished yet follow in the background."""
+        """Add the ranks' sketches to a written share.
+
+        Those of a step that has not finished yet follow in the background.
+        """
         spec = self._spec
         ranks = spec.ranks_on(self._index)
-        url = f"{spec.storage_url}/{FOLDER}/{folder_name(order.step, spec.attempt, order.generation, order.is_base)}"
+        checkpoint_name = folder_name(order.step, spec.attempt, order.generation, order.is_base)
+        url = f"{spec.storage_url}/{FOLDER}/{checkpoint_name}"
 
         async def store(stored: int) -> int:
-            return await run_in_thread(store_sketches, self._shm, url, order.step, ranks, stored, limit_s=SKETCH_WRITE_S)
+            return await run_in_thread(
+                store_sketches, self._shm, url, order.step, ranks, stored, limit_s=SKETCH_WRITE_S
+            )
 
         async def store_late(stored: int) -> None:
             with contextlib.suppress(Exception):
@@ -123,7 +150,10 @@ class ShareWriter:
             self._late_sketches = asyncio.create_task(store_late(await store(0)))
 
     async def verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
-        """Read files of a checkpoint back. Raises TimeoutError if too many earlier reads still wait for storage."""
+        """Read files of a checkpoint back.
+
+        Raises TimeoutError if too many earlier reads still wait for storage.
+        """
         return await asyncio.wrap_future(self._reads.begin(self._verify, url, files))
 
     def _verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
@@ -140,30 +170,53 @@ class ShareWriter:
         spec = self._spec
         order = writing.order
         repairs = [repair for repair in order.repairs if repair.writer == self._index]
-        nodes = [node for node in dict.fromkeys((self._index, *(repair.node for repair in repairs))) if spec.ranks_on(node)]
+        nodes = [
+            node
+            for node in dict.fromkeys((self._index, *(repair.node for repair in repairs)))
+            if spec.ranks_on(node)
+        ]
         checkpoint = (self._shm, spec.storage_url, order.step, spec.attempt, order.generation)
         try:
             self._require_mounted()
             if any(repair.node != self._index for repair in repairs):
                 self._make_room(order.step)
             self._fetch(writing, [fetch for repair in repairs for fetch in repair.fetches])
-            places = ((spec.positions[node], spec.training_nodes, spec.ranks_on(node)) for node in nodes)
-            shares = [write_share(*checkpoint, *place, writing.report_progress, order.is_base) for place in places]
+            places = (
+                (spec.positions[node], spec.training_nodes, spec.ranks_on(node)) for node in nodes
+            )
+            shares = [
+                write_share(*checkpoint, *place, writing.report_progress, order.is_base)
+                for place in places
+            ]
             self._require_mounted()  # it may have gone meanwhile
             return shares
         finally:
             writing.done = True
 
     def _make_room(self, step: int) -> None:
-        """Free this node's other steps, so that an absent node's snapshots fit. No rank will use them again."""
+        """Free this node's other steps, so that an absent node's snapshots fit.
+
+        No rank will use them again.
+        """
         for *_, path, header in iter_headers(self._shm, self._spec.ranks_on(self._index)):
             if header.step != step:
                 path.unlink(missing_ok=True)
 
     def _fetch(self, writing: ShareWrite, fetches: Sequence[FetchPlan]) -> None:
-        """Complete the snapshots in slots, all at once. It counts as progress, or a large rebuild would look like storage that hangs."""
-        fetcher = SnapshotFetcher(self._shm, lambda count: writing.report_progress(0, writing.progress.total_bytes + count))
-        wanted = (build_fetch_request(self._shm, self._index, writing.order.step, self._spec.world_size, fetch) for fetch in fetches)
+        """Complete the snapshots in slots, all at once.
+
+        It counts as progress, or a large rebuild would look like storage that hangs.
+        """
+        fetcher = SnapshotFetcher(
+            self._shm,
+            lambda count: writing.report_progress(0, writing.progress.total_bytes + count),
+        )
+        wanted = (
+            build_fetch_request(
+                self._shm, self._index, writing.order.step, self._spec.world_size, fetch
+            )
+            for fetch in fetches
+        )
         try:
             for call in [start_thread(fetcher.slot, each) for each in wanted]:
                 call.result()

@@ -1,6 +1,7 @@
-"""The snapshots in a node's memory. We read their pins while ranks train, and list them once the ranks have stopped.
+"""The snapshots in a node's memory.
 
-Only small ones are verified then. A large one is verified if it is chosen, while the ranks start.
+We read their pins while ranks train, and list them once the ranks have stopped. Only small ones are
+verified then. A large one is verified if it is chosen, while the ranks start.
 """
 
 from __future__ import annotations
@@ -14,7 +15,13 @@ from pathlib import Path
 from keepstep.protocol.replicas import RankDigests, group_ranks, read_digests
 from keepstep.protocol.verification import SketchHeader
 from keepstep.reasons import EventReason
-from keepstep.snapshot.formats.slots import SlotHeader, StoredSnapshot, list_snapshots, pinned_steps, unpin_snapshots
+from keepstep.snapshot.formats.slots import (
+    SlotHeader,
+    StoredSnapshot,
+    list_snapshots,
+    pinned_steps,
+    unpin_snapshots,
+)
 from workers.contract.agent_messages import HeldParity, SnapshotCopy
 from workers.replication.copies import convert_slots_to_copies, list_copies, store_local_state
 from workers.replication.parity_file import list_held_parity
@@ -48,7 +55,9 @@ class SnapshotSurvey:
         return sorted({*self.ranks, *(copy.rank for copy in self.copies if copy.whole)})
 
     def read_replicas(self) -> RankDigests:
-        return group_ranks((digest, rank) for rank in self._list_ranks() for digest in read_digests(self.shm, rank))
+        return group_ranks(
+            (digest, rank) for rank in self._list_ranks() for digest in read_digests(self.shm, rank)
+        )
 
     def read_pins(self) -> bool:
         """Read which snapshots are pinned. Returns whether that has changed."""
@@ -57,10 +66,15 @@ class SnapshotSurvey:
         self.pinned = {rank: step for rank, step in pins.items() if step is not None}
         return self.pinned != before
 
-    async def take(self, generation: int, saving: int | None, received: Sequence[tuple[SlotHeader, bytes]]) -> None:
-        """List the snapshots that ``generation`` left. Removes pins, except those of the step that is being saved.
+    async def take(
+        self, generation: int, saving: int | None, received: Sequence[tuple[SlotHeader, bytes]]
+    ) -> None:
+        """List the snapshots that ``generation`` left.
 
-        ``received``: the content of the inbox, which becomes copies."""
+        Removes pins, except those of the step that is being saved.
+
+        ``received``: the content of the inbox, which becomes copies.
+        """
         # After a cleaning, another user may have planted snapshots.
         if not is_own_folder(self.shm.parent):
             self.clear()
@@ -71,7 +85,12 @@ class SnapshotSurvey:
         for holding in found:
             if holding.pinned and holding.step != saving:
                 unpin_snapshots(self.shm, self.ranks, holding.step)
-        self.pinned, self.held, self.copies, self.parity = {}, tuple(found), list_copies(self.shm), list_held_parity(self.shm)
+        self.pinned, self.held, self.copies, self.parity = (
+            {},
+            tuple(found),
+            list_copies(self.shm),
+            list_held_parity(self.shm),
+        )
         self.sketches = list_sketches(self.shm, self._list_ranks())
         self.samples = ReplicaSamples(self.shm, self._list_ranks())
         self.generation = generation
@@ -86,7 +105,14 @@ class SnapshotSurvey:
     def damaged(self) -> list[tuple[int, EventReason, str]]:
         """Return (rank, reason, sentence) for each damaged snapshot."""
         bad = (held for held in self.held if held.problem)
-        return [(held.rank, EventReason.STATE_UNUSABLE, f"the snapshot of step {held.step} is damaged: {held.problem}") for held in bad]
+        return [
+            (
+                held.rank,
+                EventReason.STATE_UNUSABLE,
+                f"the snapshot of step {held.step} is damaged: {held.problem}",
+            )
+            for held in bad
+        ]
 
     def clear(self) -> None:
         """Forget everything, because ranks are about to overwrite it."""

@@ -1,4 +1,7 @@
-"""Copy checkpoints from storage into a node's shared memory. If storage hangs, only that checkpoint waits, for ``limit_s`` seconds."""
+"""Copy checkpoints from storage into a node's shared memory.
+
+If storage hangs, only that checkpoint waits, for ``limit_s`` seconds.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,12 @@ from pathlib import Path
 
 from keepstep.snapshot.formats.checkpoint_format import parse_base_name
 from workers.agent.storage_probe import StorageProbe
-from workers.checkpoint.catalog import classify_read_error, stage_checkpoint, staged_name, unstage_checkpoint
+from workers.checkpoint.catalog import (
+    classify_read_error,
+    stage_checkpoint,
+    staged_name,
+    unstage_checkpoint,
+)
 from workers.checkpoint.sketches import deliver_sketches
 from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.system.background import run_in_thread
@@ -20,7 +28,9 @@ SKETCHES_S = 10.0  # then the ranks start without them
 class CheckpointStager:
     """``answers``: checkpoint URL -> why it cannot be restored here, None if it is ready."""
 
-    def __init__(self, shm: Path, ranks: Sequence[int], world_size: int, limit_s: float, probe: StorageProbe) -> None:
+    def __init__(
+        self, shm: Path, ranks: Sequence[int], world_size: int, limit_s: float, probe: StorageProbe
+    ) -> None:
         self._probe = probe
         self._shm = shm
         self._ranks = ranks
@@ -30,7 +40,10 @@ class CheckpointStager:
         self.answers: dict[str, CheckpointProblem | None] = {}
 
     async def load(self, url: str) -> bool:
-        """Read and verify what the ranks need. Tries again if storage failed before. Returns False if there was nothing to do."""
+        """Read and verify what the ranks need.
+
+        Tries again if storage failed before. Returns False if there was nothing to do.
+        """
         known = self.answers.get(url)
         if known is not None and known.why is RestoreRejection.UNREADABLE:
             del self.answers[url]
@@ -43,7 +56,11 @@ class CheckpointStager:
             await self._free([other for other in self.answers if parse_base_name(other)])
             await self._deliver_sketches(url)
             problem = await run_in_thread(stage_checkpoint, *arguments, limit_s=self._limit_s)
-            if problem is not None and problem.why is RestoreRejection.DAMAGED and not await self._probe.passes():
+            if (
+                problem is not None
+                and problem.why is RestoreRejection.DAMAGED
+                and not await self._probe.passes()
+            ):
                 problem = CheckpointProblem(RestoreRejection.UNREADABLE, str(self._probe.problem))
             self.answers[url] = problem
         except TimeoutError as error:
@@ -54,7 +71,13 @@ class CheckpointStager:
 
     async def _deliver_sketches(self, url: str) -> None:
         with contextlib.suppress(Exception):  # a rank without a sketch says so in its verdict
-            await run_in_thread(deliver_sketches, url, self._shm, self._ranks, limit_s=min(SKETCHES_S, self._limit_s))
+            await run_in_thread(
+                deliver_sketches,
+                url,
+                self._shm,
+                self._ranks,
+                limit_s=min(SKETCHES_S, self._limit_s),
+            )
 
     async def clear(self) -> None:
         """Free the memory after the ranks have restored."""

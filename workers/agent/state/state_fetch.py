@@ -1,7 +1,9 @@
-"""Get the state of a generation ready while its ranks start: verify the chosen step, and fetch what is missing or damaged.
+"""Get the state of a generation ready while its ranks start: verify the chosen step, and fetch what
+is missing or damaged.
 
-Ranks wait for the file ``restore-pending`` to go before they read their state. It goes only when every node is done. Until then no rank
-takes a snapshot, so nothing that another node fetches is overwritten, and older steps remain in case this one fails.
+Ranks wait for the file ``restore-pending`` to go before they read their state. It goes only when
+every node is done. Until then no rank takes a snapshot, so nothing that another node fetches is
+overwritten, and older steps remain in case this one fails.
 """
 
 from __future__ import annotations
@@ -13,7 +15,14 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.state.tree import StateError
-from workers.contract.agent_messages import FetchPlan, FetchStatus, LocalStateSource, RebuildPlan, RestoreOrder, SnapshotHolder
+from workers.contract.agent_messages import (
+    FetchPlan,
+    FetchStatus,
+    LocalStateSource,
+    RebuildPlan,
+    RestoreOrder,
+    SnapshotHolder,
+)
 from workers.contract.group_spec import GroupSpec
 from workers.replication.fetcher import FetchRequest, SnapshotFetcher
 from workers.replication.parity_rebuild import ParitySource
@@ -62,7 +71,9 @@ class StateFetch:
             self._task.cancel()
         self._task = self._fetches = None
 
-    async def _fetch(self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetches: Sequence[FetchPlan]) -> None:
+    async def _fetch(
+        self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetches: Sequence[FetchPlan]
+    ) -> None:
         places = asyncio.Semaphore(AT_ONCE)
 
         async def do(work: Callable[[], bool]) -> bool:
@@ -72,30 +83,55 @@ class StateFetch:
         try:
             from_peers = False
             for is_newest in (True, False):  # memory may suffice only for one step
-                works = [partial(self._complete, fetcher, restore, fetch) for fetch in fetches if fetch.is_newest == is_newest]
+                works = [
+                    partial(self._complete, fetcher, restore, fetch)
+                    for fetch in fetches
+                    if fetch.is_newest == is_newest
+                ]
                 from_peers |= any(await asyncio.gather(*map(do, works)))
             self.status = FetchStatus(done=True, from_peers=from_peers)
         except Exception as error:
             fetcher.cancel()
-            self.status = FetchStatus(problem=str(error) if isinstance(error, StateError | OSError) else f"{type(error).__name__}: {error}")
+            self.status = FetchStatus(
+                problem=str(error)
+                if isinstance(error, StateError | OSError)
+                else f"{type(error).__name__}: {error}"
+            )
         self._changed()
 
     def _complete(self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetch: FetchPlan) -> bool:
-        """Complete a snapshot, and return whether that needed a source. After a resize, it is a copy of an old rank's."""
+        """Complete a snapshot, and return whether that needed a source.
+
+        After a resize, it is a copy of an old rank's.
+        """
         step = restore.reached_step if fetch.is_newest else restore.step
         if restore.world_size is not None:
-            return fetcher.copy(build_fetch_request(self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)))
+            return fetcher.copy(
+                build_fetch_request(
+                    self._shm,
+                    self._index,
+                    step,
+                    restore.world_size,
+                    fetch,
+                    whole=bool(fetch.shared),
+                )
+            )
         needed = fetcher.slot(
-            build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch), is_older=step < restore.reached_step
+            build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch),
+            is_older=step < restore.reached_step,
         )
         if needed and restore.held_step is not None and not fetch.is_newest:
             fetch_sketch(
-                self._shm, ReadSketch(fetch.rank, step), [source.port for source in fetch.own if isinstance(source, SnapshotHolder)]
+                self._shm,
+                ReadSketch(fetch.rank, step),
+                [source.port for source in fetch.own if isinstance(source, SnapshotHolder)],
             )
         return needed
 
 
-def build_fetch_request(shm: Path, index: int, step: int, world_size: int, fetch: FetchPlan, whole: bool = True) -> FetchRequest:
+def build_fetch_request(
+    shm: Path, index: int, step: int, world_size: int, fetch: FetchPlan, whole: bool = True
+) -> FetchRequest:
     """Return the snapshot of ``fetch`` with its sources, as the node ``index`` reaches them."""
 
     def source(named: LocalStateSource) -> SnapshotSource:
@@ -105,4 +141,10 @@ def build_fetch_request(shm: Path, index: int, step: int, world_size: int, fetch
             case RebuildPlan(holders, others):
                 return ParitySource(holders, dict(others))
 
-    return FetchRequest(step, world_size, fetch.rank, [*map(source, fetch.own)], [*map(source, fetch.shared)] if whole else None)
+    return FetchRequest(
+        step,
+        world_size,
+        fetch.rank,
+        [*map(source, fetch.own)],
+        [*map(source, fetch.shared)] if whole else None,
+    )

@@ -23,7 +23,10 @@ class CheckFailedError(Exception):
 
 @dataclass(frozen=True)
 class CheckOptions:
-    """``load_s``: 0 for a quick check. ``gpus``: how many it may use. ``corrupt``: a recorded device flips a bit of the result."""
+    """``load_s``: 0 for a quick check.
+
+    ``gpus``: how many it may use. ``corrupt``: a recorded device flips a bit of the result.
+    """
 
     load_s: float = 0.0
     storage: str = ""
@@ -50,7 +53,10 @@ def hash_data(data: Any) -> str:
 
 
 def make_test_matrix() -> Any:
-    """Return a matrix of integers from -2 to 1. Its square is exact in any order of sums, even with 16-bit floats."""
+    """Return a matrix of integers from -2 to 1.
+
+    Its square is exact in any order of sums, even with 16-bit floats.
+    """
     noise = np.frombuffer(shake_128(b"keepstep").digest(SIDE * SIDE), np.uint8)
     return (noise % 4).astype(np.float32).reshape(SIDE, SIDE) - 2
 

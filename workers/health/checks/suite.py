@@ -1,4 +1,8 @@
-"""The active checks. Each runs in a child process, does work with a known result, and raises an error if the node gets it wrong."""
+"""The active checks.
+
+Each runs in a child process, does work with a known result, and raises an error if the node gets it
+wrong.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,23 @@ from typing import Any
 import numpy as np
 
 from keepstep.launcher.launcher import launcher_arguments
-from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Ready, decode_message, encode_message
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    LauncherConfig,
+    Ready,
+    decode_message,
+    encode_message,
+)
 from workers.contract.health import CheckStatus
-from workers.health.checks.known_results import MB, CheckFailedError, CheckOptions, CheckOutput, hash_data, make_test_matrix, verify_product
+from workers.health.checks.known_results import (
+    MB,
+    CheckFailedError,
+    CheckOptions,
+    CheckOutput,
+    hash_data,
+    make_test_matrix,
+    verify_product,
+)
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.storage.folders import local_path, open_folder
 from workers.system.private_files import make_private
@@ -31,19 +49,32 @@ def check_launch(options: CheckOptions) -> CheckOutput:
     for root in (SHM, TMP):
         make_private(root)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with ours, theirs, tempfile.TemporaryFile(dir=SHM) as config, tempfile.TemporaryFile(dir=TMP) as log:
-        config.write(encode_message(LauncherConfig("plain", ["true"], str(TMP), str(SHM)))[options.corrupt :])
+    with (
+        ours,
+        theirs,
+        tempfile.TemporaryFile(dir=SHM) as config,
+        tempfile.TemporaryFile(dir=TMP) as log,
+    ):
+        config.write(
+            encode_message(LauncherConfig("plain", ["true"], str(TMP), str(SHM)))[options.corrupt :]
+        )
         config.flush()
-        command = NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), Path(f"/proc/self/fd/{config.fileno()}")))
+        command = NODE_RUNTIME.command(
+            *launcher_arguments(theirs.fileno(), Path(f"/proc/self/fd/{config.fileno()}"))
+        )
         ours.shutdown(socket.SHUT_WR)  # no orders follow, so it exits when it is ready
         passed = (theirs.fileno(), config.fileno())
-        code = subprocess.call(command, pass_fds=passed, cwd=TMP, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        code = subprocess.call(
+            command, pass_fds=passed, cwd=TMP, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+        )
         theirs.close()
         ready = ours.recv(MESSAGE_BYTES)
         if not ready:
             log.seek(0)
             last_line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
-            raise CheckFailedError(f"the launcher exited with code {code}: {last_line or 'no output'}")
+            raise CheckFailedError(
+                f"the launcher exited with code {code}: {last_line or 'no output'}"
+            )
     problem = decode_message(ready, Ready).problem
     if problem:
         raise CheckFailedError(problem)
@@ -89,10 +120,17 @@ def _write_and_read(options: CheckOptions, folder: Path) -> CheckOutput:
             # Read the disk, not the cache.
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             file.seek(0)
-            options.verify(file.read(), hash_data(data), f"{folder.parent} returned other data than we wrote")
+            options.verify(
+                file.read(), hash_data(data), f"{folder.parent} returned other data than we wrote"
+            )
     except OSError as error:
-        raise CheckFailedError(f"cannot write {size_mb} MB to {folder}: {error.strerror or error}") from None
-    return {"message": f"wrote {size_mb} MB to {folder.parent}", "gb_per_s": len(data) / seconds / 1e9}
+        raise CheckFailedError(
+            f"cannot write {size_mb} MB to {folder}: {error.strerror or error}"
+        ) from None
+    return {
+        "message": f"wrote {size_mb} MB to {folder.parent}",
+        "gb_per_s": len(data) / seconds / 1e9,
+    }
 
 
 def check_storage_io(options: CheckOptions) -> CheckOutput:
@@ -114,14 +152,20 @@ def check_storage_io(options: CheckOptions) -> CheckOutput:
         if path is not None:
             raise CheckFailedError(f"cannot use {options.storage}: {error}") from None
         # Jobs may bring the credentials that the node lacks.
-        return {"status": CheckStatus.SKIPPED, "message": f"the node itself cannot use {options.storage}: {type(error).__name__}"}
+        return {
+            "status": CheckStatus.SKIPPED,
+            "message": f"the node itself cannot use {options.storage}: {type(error).__name__}",
+        }
     options.verify(back, hash_data(data), f"{options.storage} returned other data than we wrote")
     return {"message": f"wrote 1 MB to {options.storage} and read it back"}
 
 
 def check_gpu(options: CheckOptions) -> CheckOutput:
     if not options.gpus or find_spec("torch") is None:
-        return {"status": CheckStatus.SKIPPED, "message": "PyTorch is not installed" if options.gpus else "there is no idle GPU"}
+        return {
+            "status": CheckStatus.SKIPPED,
+            "message": "PyTorch is not installed" if options.gpus else "there is no idle GPU",
+        }
     from workers.health.checks.torch_checks import check_gpus
 
     return check_gpus(options)

@@ -1,6 +1,7 @@
-"""The probe for AMD's GPUs. It reads the files of the kernel's amdgpu driver, in a child process, because they can hang.
+"""The probe for AMD's GPUs.
 
-See "drm/amdgpu AMDgpu driver" in the kernel's documentation.
+It reads the files of the kernel's amdgpu driver, in a child process, because they can hang. See
+"drm/amdgpu AMDgpu driver" in the kernel's documentation.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ class AmdGpu:
 
 
 def _gpus(root: Path) -> list[AmdGpu]:
-    """Return the GPUs that this process may use, in the order in which HIP numbers them. Raises OSError."""
+    """Return the GPUs that this process may use, in the order in which HIP numbers them.
+
+    Raises OSError.
+    """
     found = []
     for node in sorted((root / KFD / "topology/nodes").iterdir(), key=lambda node: int(node.name)):
         with suppress(PermissionError):  # the GPU of another container
@@ -52,11 +56,19 @@ def _gpus(root: Path) -> list[AmdGpu]:
     shown = os.environ.get("ROCR_VISIBLE_DEVICES")
     if shown is None:  # of the layer below HIP
         return found
-    return [gpu for name in shown.split(",") for index, gpu in enumerate(found) if name.strip() in (str(index), gpu.uuid)]
+    return [
+        gpu
+        for name in shown.split(",")
+        for index, gpu in enumerate(found)
+        if name.strip() in (str(index), gpu.uuid)
+    ]
 
 
 def _table(file: Path) -> dict[str, int]:
-    return {name.rstrip(":"): int(value) for name, value in map(str.split, file.read_text().splitlines())}
+    return {
+        name.rstrip(":"): int(value)
+        for name, value in map(str.split, file.read_text().splitlines())
+    }
 
 
 def _pci(gpu: AmdGpu) -> str:
@@ -65,7 +77,10 @@ def _pci(gpu: AmdGpu) -> str:
 
 
 def _processes(gpu: AmdGpu) -> dict[int, int]:
-    """Return the bytes of each process. Every process has a file for every GPU, also for those that it does not use."""
+    """Return the bytes of each process.
+
+    Every process has a file for every GPU, also for those that it does not use.
+    """
     found = {}
     for file in (gpu.root / KFD / "proc").glob(f"*/vram_{gpu.id}"):
         with suppress(*UNREADABLE):
@@ -78,9 +93,18 @@ def _sensors(gpu: AmdGpu, *patterns: str) -> list[Path]:
 
 
 def _temperature_margin(gpu: AmdGpu) -> int:
-    """Return the smallest distance of a sensor from its limit. Edge, junction and memory each have their own."""
-    limits = {file.with_name(file.name.replace("crit", "input")): int(file.read_text()) for file in _sensors(gpu, "temp?_crit")}
-    return min(limit - int(sensor.read_text()) for sensor, limit in limits.items() if limit > 0) // 1000
+    """Return the smallest distance of a sensor from its limit.
+
+    Edge, junction and memory each have their own.
+    """
+    limits = {
+        file.with_name(file.name.replace("crit", "input")): int(file.read_text())
+        for file in _sensors(gpu, "temp?_crit")
+    }
+    return (
+        min(limit - int(sensor.read_text()) for sensor, limit in limits.items() if limit > 0)
+        // 1000
+    )
 
 
 def _ecc_uncorrected(gpu: AmdGpu) -> int:
@@ -97,7 +121,9 @@ def _bad_pages(gpu: AmdGpu) -> list[str]:
 
 
 def _is_partitioned(gpu: AmdGpu) -> bool:
-    """Only the first partition of a GPU has the files of the PCI device, and they describe all partitions together."""
+    """Only the first partition of a GPU has the files of the PCI device, and they describe all
+    partitions together.
+    """
     with suppress(OSError):
         return gpu.text("current_compute_partition") not in ("SPX", "UNKNOWN")
     return not (gpu.device / "config").exists()
@@ -108,11 +134,17 @@ QUERIES: dict[str, Callable[[AmdGpu], Any]] = {
     "uuid": lambda gpu: gpu.uuid,
     "name": lambda gpu: gpu.text("product_name"),
     "busy_percent": lambda gpu: gpu.number("gpu_busy_percent"),
-    "memory_percent": lambda gpu: round(100 * gpu.number("mem_info_vram_used") / max(1, gpu.number("mem_info_vram_total")), 1),
+    "memory_percent": lambda gpu: round(
+        100 * gpu.number("mem_info_vram_used") / max(1, gpu.number("mem_info_vram_total")), 1
+    ),
     "processes": lambda gpu: len(_processes(gpu)),
-    "temperature_c": lambda gpu: max(int(file.read_text()) for file in _sensors(gpu, "temp?_input")) // 1000,
+    "temperature_c": lambda gpu: (
+        max(int(file.read_text()) for file in _sensors(gpu, "temp?_input")) // 1000
+    ),
     "temperature_margin_c": _temperature_margin,
-    "power_w": lambda gpu: round(int(_sensors(gpu, "power1_input", "power1_average")[0].read_text()) / 1e6),
+    "power_w": lambda gpu: round(
+        int(_sensors(gpu, "power1_input", "power1_average")[0].read_text()) / 1e6
+    ),
     "ecc_uncorrected": _ecc_uncorrected,
     "retired_pages": lambda gpu: _bad_pages(gpu).count("R"),
     "retirement_pending": lambda gpu: "P" in _bad_pages(gpu),
@@ -123,7 +155,10 @@ QUERIES: dict[str, Callable[[AmdGpu], Any]] = {
 
 
 def _is_silent(gpu: AmdGpu) -> bool:
-    """A PCI device that does not answer reads as all ones. A virtual function has them only in its first four bytes."""
+    """A PCI device that does not answer reads as all ones.
+
+    A virtual function has them only in its first four bytes.
+    """
     with suppress(OSError), open(gpu.device / "config", "rb", buffering=0) as config:
         return config.read(12) == b"\xff" * 12
     return False
@@ -149,7 +184,10 @@ class AmdGpuProbe:
         self._silent = {gpu.id for gpu in gpus if _is_silent(gpu)}
         lost = self._silent & before  # a reset also silences a GPU, but only for a moment
         values = [{"pci": _pci(gpu)} if gpu.id in self._silent else _read_gpu(gpu) for gpu in gpus]
-        read = {str(index): values[index] | ({"error": "GpuIsLost"} if gpu.id in lost else {}) for index, gpu in enumerate(gpus)}
+        read = {
+            str(index): values[index] | ({"error": "GpuIsLost"} if gpu.id in lost else {})
+            for index, gpu in enumerate(gpus)
+        }
         return {"driver": {"": {"gpus": len(gpus), "error": ""}}, "gpu": read}
 
 
@@ -157,11 +195,20 @@ read_gpus = AmdGpuProbe()
 
 
 def read_memory(root: str = "/") -> dict[str, Any]:
-    """Return ``uuid``, ``total`` and ``used`` bytes and the bytes of its ``processes`` for each GPU that reports them. Raises OSError."""
+    """Return ``uuid``, ``total`` and ``used`` bytes and the bytes of its ``processes`` for each GPU
+    that reports them.
+
+    Raises OSError.
+    """
     gpus = {}
     for index, gpu in enumerate(_gpus(Path(root))):
         with suppress(*UNREADABLE):
             if not _is_partitioned(gpu):
                 total, used = gpu.number("mem_info_vram_total"), gpu.number("mem_info_vram_used")
-                gpus[str(index)] = {"uuid": gpu.uuid, "total": total, "used": used, "processes": _processes(gpu)}
+                gpus[str(index)] = {
+                    "uuid": gpu.uuid,
+                    "total": total,
+                    "used": used,
+                    "processes": _processes(gpu),
+                }
     return gpus

@@ -19,7 +19,10 @@ class KernelLog:
         self._descriptor: int | None = None
 
     def read(self) -> list[KernelLogLine]:
-        """Return the lines since the last call; at first, all that the kernel still has. Raises OSError."""
+        """Return the lines since the last call; at first, all that the kernel still has.
+
+        Raises OSError.
+        """
         if self._descriptor is None:
             self._descriptor = os.open("/dev/kmsg", os.O_RDONLY | os.O_NONBLOCK)
         records = []
@@ -43,5 +46,11 @@ class KernelLog:
 
 
 def parse_kmsg(records: bytes, now: float) -> list[KernelLogLine]:
-    """Return the lines in records of /dev/kmsg. ``now``: monotonic, like the kernel's timestamps."""
-    return [KernelLogLine(int(number), now - int(at) / 1e6, text) for number, at, text in _RECORD.findall(records.decode(errors="replace"))]
+    """Return the lines in records of /dev/kmsg.
+
+    ``now``: monotonic, like the kernel's timestamps.
+    """
+    return [
+        KernelLogLine(int(number), now - int(at) / 1e6, text)
+        for number, at, text in _RECORD.findall(records.decode(errors="replace"))
+    ]

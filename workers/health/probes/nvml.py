@@ -10,7 +10,10 @@ from typing import Any
 import pynvml as nv
 
 LOST = (nv.NVML_ERROR_GPU_IS_LOST, nv.NVML_ERROR_RESET_REQUIRED)
-RETIREMENT_CAUSES = (nv.NVML_PAGE_RETIREMENT_CAUSE_MULTIPLE_SINGLE_BIT_ECC_ERRORS, nv.NVML_PAGE_RETIREMENT_CAUSE_DOUBLE_BIT_ECC_ERROR)
+RETIREMENT_CAUSES = (
+    nv.NVML_PAGE_RETIREMENT_CAUSE_MULTIPLE_SINGLE_BIT_ECC_ERRORS,
+    nv.NVML_PAGE_RETIREMENT_CAUSE_DOUBLE_BIT_ECC_ERROR,
+)
 
 
 def pci_address(gpu: Any) -> str:
@@ -60,20 +63,28 @@ QUERIES: dict[str, Callable[[Any], Any]] = {
     "temperature_margin_c": nv.nvmlDeviceGetMarginTemperature,
     "power_w": lambda gpu: round(nv.nvmlDeviceGetPowerUsage(gpu) / 1000),
     "slowdown_bits": nv.nvmlDeviceGetCurrentClocksThrottleReasons,
-    "ecc_uncorrected": lambda gpu: nv.nvmlDeviceGetTotalEccErrors(gpu, nv.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nv.NVML_VOLATILE_ECC),
+    "ecc_uncorrected": lambda gpu: nv.nvmlDeviceGetTotalEccErrors(
+        gpu, nv.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nv.NVML_VOLATILE_ECC
+    ),
     "sram_worn_out": lambda gpu: bool(
-        _fill_structure(nv.nvmlDeviceGetSramEccErrorStatus, gpu, nv.c_nvmlEccSramErrorStatus_v1_t()).bThresholdExceeded
+        _fill_structure(
+            nv.nvmlDeviceGetSramEccErrorStatus, gpu, nv.c_nvmlEccSramErrorStatus_v1_t()
+        ).bThresholdExceeded
     ),
     "remap_pending": lambda gpu: bool(nv.nvmlDeviceGetRemappedRows(gpu)[2]),
     "remap_failed": lambda gpu: bool(nv.nvmlDeviceGetRemappedRows(gpu)[3]),
-    "retired_pages": lambda gpu: sum(len(nv.nvmlDeviceGetRetiredPages(gpu, cause)) for cause in RETIREMENT_CAUSES),
+    "retired_pages": lambda gpu: sum(
+        len(nv.nvmlDeviceGetRetiredPages(gpu, cause)) for cause in RETIREMENT_CAUSES
+    ),
     "retirement_pending": lambda gpu: bool(nv.nvmlDeviceGetRetiredPagesPendingStatus(gpu)),
     "pcie_lanes": nv.nvmlDeviceGetCurrPcieLinkWidth,
     "pcie_replays": nv.nvmlDeviceGetPcieReplayCounter,
     "nvlinks": _nvlinks,
     "mig": lambda gpu: nv.nvmlDeviceGetMigMode(gpu)[0] == nv.NVML_DEVICE_MIG_ENABLE,
     "exclusive": lambda gpu: nv.nvmlDeviceGetComputeMode(gpu) != nv.NVML_COMPUTEMODE_DEFAULT,
-    "fabric_state": lambda gpu: _fill_structure(nv.nvmlDeviceGetGpuFabricInfo, gpu, nv.c_nvmlGpuFabricInfo_t()).state,
+    "fabric_state": lambda gpu: (
+        _fill_structure(nv.nvmlDeviceGetGpuFabricInfo, gpu, nv.c_nvmlGpuFabricInfo_t()).state
+    ),
 }
 
 
@@ -82,7 +93,11 @@ class NvidiaGpuProbe:
         self._open = False
 
     def __call__(self, release: bool) -> dict[str, Any]:
-        """Read all GPUs. Opening NVML is slow, so it stays open unless ``release``. While it is open, a GPU cannot be reset."""
+        """Read all GPUs.
+
+        Opening NVML is slow, so it stays open unless ``release``. While it is open, a GPU cannot be
+        reset.
+        """
         try:
             if not self._open:
                 nv.nvmlInit()
@@ -119,7 +134,11 @@ def _read_gpu(index: int) -> dict[str, Any]:
 
 
 def read_memory() -> dict[str, Any]:
-    """Return ``uuid``, ``total`` and ``used`` bytes and the bytes of its ``processes`` for each GPU that reports them. Raises NVMLError."""
+    """Return ``uuid``, ``total`` and ``used`` bytes and the bytes of its ``processes`` for each GPU
+    that reports them.
+
+    Raises NVMLError.
+    """
     nv.nvmlInit()
     try:
         gpus = {}
@@ -127,14 +146,22 @@ def read_memory() -> dict[str, Any]:
             with suppress(nv.NVMLError):
                 gpu = nv.nvmlDeviceGetHandleByIndex(index)
                 memory, uuid = nv.nvmlDeviceGetMemoryInfo(gpu), nv.nvmlDeviceGetUUID(gpu)
-                gpus[str(index)] = {"uuid": uuid, "total": memory.total, "used": memory.used, "processes": _processes(gpu)}
+                gpus[str(index)] = {
+                    "uuid": uuid,
+                    "total": memory.total,
+                    "used": memory.used,
+                    "processes": _processes(gpu),
+                }
         return gpus
     finally:
         nv.nvmlShutdown()
 
 
 def _processes(gpu: Any) -> dict[int, int]:
-    """Return the bytes of each process, also of a desktop and of the clients of MPS. Under Windows, NVML knows no sizes."""
+    """Return the bytes of each process, also of a desktop and of the clients of MPS.
+
+    Under Windows, NVML knows no sizes.
+    """
     found: dict[int, int] = {}
     for query in (
         nv.nvmlDeviceGetComputeRunningProcesses_v3,

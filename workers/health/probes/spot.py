@@ -1,4 +1,7 @@
-"""Watches a cloud's metadata service for the notice that it takes this machine away. AWS gives 2 minutes, Google and Azure 30 s."""
+"""Watches a cloud's metadata service for the notice that it takes this machine away.
+
+AWS gives 2 minutes, Google and Azure 30 s.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +27,31 @@ SpotTermination = tuple[str, float] | None  # what the cloud does, and when, in 
 
 
 def _poll_aws(http: httpx.Client) -> SpotTermination:
-    token = http.put("/latest/api/token", headers={"X-aws-ec2-metadata-token-ttl-seconds": "60"}).raise_for_status().text
-    answer = http.get("/latest/meta-data/spot/instance-action", headers={"X-aws-ec2-metadata-token": token})
+    token = (
+        http.put("/latest/api/token", headers={"X-aws-ec2-metadata-token-ttl-seconds": "60"})
+        .raise_for_status()
+        .text
+    )
+    answer = http.get(
+        "/latest/meta-data/spot/instance-action", headers={"X-aws-ec2-metadata-token": token}
+    )
     if answer.status_code == httpx.codes.NOT_FOUND:
         return None
     notice = answer.raise_for_status().json()
-    return f"AWS will {notice['action']} this spot instance", datetime.fromisoformat(notice["time"]).timestamp()
+    return f"AWS will {notice['action']} this spot instance", datetime.fromisoformat(
+        notice["time"]
+    ).timestamp()
 
 
 def _poll_google(http: httpx.Client) -> SpotTermination:
-    answer = http.get("/computeMetadata/v1/instance/preempted", headers={"Metadata-Flavor": "Google"}).raise_for_status()
-    return ("Google Cloud is preempting this machine", time.time() + GOOGLE_S - POLL_S) if answer.text.strip() == "TRUE" else None
+    answer = http.get(
+        "/computeMetadata/v1/instance/preempted", headers={"Metadata-Flavor": "Google"}
+    ).raise_for_status()
+    return (
+        ("Google Cloud is preempting this machine", time.time() + GOOGLE_S - POLL_S)
+        if answer.text.strip() == "TRUE"
+        else None
+    )
 
 
 def _poll_azure(http: httpx.Client) -> SpotTermination:
@@ -53,7 +70,11 @@ def _poll_azure(http: httpx.Client) -> SpotTermination:
     return ("Azure is evicting this machine", min(times)) if times else None
 
 
-CLOUDS: dict[str, Callable[[httpx.Client], SpotTermination]] = {"aws": _poll_aws, "google": _poll_google, "azure": _poll_azure}
+CLOUDS: dict[str, Callable[[httpx.Client], SpotTermination]] = {
+    "aws": _poll_aws,
+    "google": _poll_google,
+    "azure": _poll_azure,
+}
 
 
 def detect_cloud(firmware: Path = FIRMWARE) -> str | None:
@@ -92,9 +113,19 @@ class SpotWatcher:
                     found = ask(http)
                     has_failed = False
                     self._found = found and min(found, self._found or found, key=lambda one: one[1])
-                except (httpx.HTTPError, httpx.InvalidURL, ValueError, LookupError, TypeError) as error:
+                except (
+                    httpx.HTTPError,
+                    httpx.InvalidURL,
+                    ValueError,
+                    LookupError,
+                    TypeError,
+                ) as error:
                     # A known notice stays.
                     if not has_failed:
-                        _log.warning("the cloud's metadata service gave no usable answer, so a spot notice may be missed: %r", error)
+                        _log.warning(
+                            "the cloud's metadata service gave no usable answer, "
+                            "so a spot notice may be missed: %r",
+                            error,
+                        )
                     has_failed = True
                 self._closed.wait(POLL_S)

@@ -1,4 +1,7 @@
-"""Gets XIDs from NVML's events, which need no privilege. It has its own child process, so that a query that hangs loses no event."""
+"""Gets XIDs from NVML's events, which need no privilege.
+
+It has its own child process, so that a query that hangs loses no event.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,9 @@ class XidReader:
         self._addresses: dict[int | None, str] = {}
 
     def __call__(self) -> dict[str, Any]:
-        """Return the new XIDs as ``lines`` in the form of the kernel log, and the ``error`` for which some may go unseen."""
+        """Return the new XIDs as ``lines`` in the form of the kernel log, and the ``error`` for
+        which some may go unseen.
+        """
         lines: list[str] = []
         try:
             error = self._register()
@@ -53,7 +58,9 @@ class XidReader:
         return refusal
 
     def _as_line(self, event: Any) -> str:
-        address = self._addresses.get(cast(event.device, c_void_p).value) or pci_address(event.device)
+        address = self._addresses.get(cast(event.device, c_void_p).value) or pci_address(
+            event.device
+        )
         return f"NVRM: Xid (PCI:{address}): {event.eventData}, from an NVML event"
 
     def _close(self) -> None:

@@ -1,15 +1,18 @@
 """PURE: computes the checkpoint interval for ``auto``.
 
-Young's first-order optimum (J. W. Young, "A first order approximation to the optimum checkpoint interval", Communications of the ACM 17(9),
-1974). J. T. Daly ("A higher order estimate of the optimum checkpoint interval for restart dumps", Future Generation Computer Systems 22(3),
-2006) confirms it if the cost is small compared to the time between failures:
+Young's first-order optimum (J. W. Young, "A first order approximation to the optimum checkpoint
+interval", Communications of the ACM 17(9), 1974). J. T. Daly ("A higher order estimate of the
+optimum checkpoint interval for restart dumps", Future Generation Computer Systems 22(3), 2006)
+confirms it if the cost is small compared to the time between failures:
 
     interval = sqrt(2 x cost x mean time between failures)
 
-``cost`` is the measured duration of a write. Training continues during a write, so the real cost is lower and the interval is cautious.
-The interval is at least twice the duration of a write, so that storage is idle half of the time.
+``cost`` is the measured duration of a write. Training continues during a write, so the real cost is
+lower and the interval is cautious. The interval is at least twice the duration of a write, so that
+storage is idle half of the time.
 
-The mean time between failures is (time run + PRIOR_S) / (failures + 1), the mean of a gamma prior worth one failure in PRIOR_S.
+The mean time between failures is (time run + PRIOR_S) / (failures + 1), the mean of a gamma prior
+worth one failure in PRIOR_S.
 """
 
 from __future__ import annotations
@@ -31,7 +34,10 @@ def mean_time_between_failures(run_s: float, failures: int) -> float:
 
 
 def auto_interval(write_seconds: Sequence[float], run_s: float, failures: int) -> float:
-    """Return the seconds from a commit to the next request. ``write_seconds``: durations of past writes, oldest first."""
+    """Return the seconds from a commit to the next request.
+
+    ``write_seconds``: durations of past writes, oldest first.
+    """
     if not write_seconds:
         return FIRST_S
     cost = median(write_seconds[-WRITES:])

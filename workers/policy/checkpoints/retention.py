@@ -1,8 +1,9 @@
 """PURE: decides which old checkpoints to remove.
 
-Always kept: the newest verified checkpoint and all newer ones, at least two undamaged ones, and those in use. Nothing is removed before
-one is verified. If resumes have differed, the states from before the first and the newest of them stay too. So do a few older
-checkpoints at growing distances, and the last good ones before alarms.
+Always kept: the newest verified checkpoint and all newer ones, at least two undamaged ones, and
+those in use. Nothing is removed before one is verified. If resumes have differed, the states from
+before the first and the newest of them stay too. So do a few older checkpoints at growing
+distances, and the last good ones before alarms.
 """
 
 from __future__ import annotations
@@ -23,29 +24,56 @@ def count_older(group: Group, now: float) -> int:
 
 
 def plan_pruning(
-    group: Group, newest: str, found: Sequence[CatalogEntry], kept_steps: Collection[int] = (), older: int = OLDER[0]
+    group: Group,
+    newest: str,
+    found: Sequence[CatalogEntry],
+    kept_steps: Collection[int] = (),
+    older: int = OLDER[0],
 ) -> tuple[str, ...]:
-    """Return the URLs to remove after ``newest`` was verified. ``found``: all in storage, newest first."""
+    """Return the URLs to remove after ``newest`` was verified.
+
+    ``found``: all in storage, newest first.
+    """
     abandoned = [c.url for c in found if group.has_abandoned(c)]
     if newest in abandoned:
         return ()
     found = [c for c in found if not group.has_abandoned(c)]
-    damaged = group.stored.damaged | {c.url for c in found if c.problem is not None and c.problem.why is RestoreRejection.DAMAGED}
+    damaged = group.stored.damaged | {
+        c.url for c in found if c.problem is not None and c.problem.why is RestoreRejection.DAMAGED
+    }
     # Training ranks no longer need it.
     restoring = None if group.generation.training or group.restore is None else group.restore.url
-    ways_back = _find_ways_back(group, [c for c in found if c.manifest and c.url not in damaged], older)
+    ways_back = _find_ways_back(
+        group, [c for c in found if c.manifest and c.url not in damaged], older
+    )
     in_use = {restoring, *ways_back, *_find_kept(found, {*kept_steps, group.stored.kept_step})}
-    removed = select_removable([c.url for c in found if c.manifest], group.spec.checkpoint.keep_last, {newest}, in_use, damaged)
+    removed = select_removable(
+        [c.url for c in found if c.manifest],
+        group.spec.checkpoint.keep_last,
+        {newest},
+        in_use,
+        damaged,
+    )
     # Older folders without a manifest are left from an interrupted write or removal.
     behind = next((index for index, c in enumerate(found) if c.url == newest), len(found))
-    return (*abandoned, *removed, *(c.url for c in found[behind:] if not c.manifest and c.url not in in_use))
+    return (
+        *abandoned,
+        *removed,
+        *(c.url for c in found[behind:] if not c.manifest and c.url not in in_use),
+    )
 
 
 def _find_ways_back(group: Group, sound: Sequence[CatalogEntry], older: int) -> set[str]:
-    """Return the URLs that a rollback or the user may need. If all are ruined, they hold NaN on purpose."""
+    """Return the URLs that a rollback or the user may need.
+
+    If all are ruined, they hold NaN on purpose.
+    """
     good = [c for c in sound if not c.ruined] or sound
     last = max(KEEP_AT_LEAST, group.spec.checkpoint.keep_last)
-    kept = [*thin_checkpoints(good, last, older), *[c for c in good if c.finite and c.problem is None][:1]]
+    kept = [
+        *thin_checkpoints(good, last, older),
+        *[c for c in good if c.finite and c.problem is None][:1],
+    ]
     for step in group.protection.good_steps:
         kept += [c for c in good if c.step <= step][:1]
         # Its NaN may have nothing to do with the alarm.
@@ -53,29 +81,46 @@ def _find_ways_back(group: Group, sound: Sequence[CatalogEntry], older: int) -> 
     return {c.url for c in kept}
 
 
-def thin_checkpoints(newest_first: Sequence[CatalogEntry], last: int, older: int) -> list[CatalogEntry]:
-    """Return the ``last`` newest checkpoints and ``older`` more, whose distances from the newest grow by similar factors.
+def thin_checkpoints(
+    newest_first: Sequence[CatalogEntry], last: int, older: int
+) -> list[CatalogEntry]:
+    """Return the ``last`` newest checkpoints and ``older`` more, whose distances from the newest
+    grow by similar factors.
 
-    It drops the one whose neighbors are closest, so each has time to grow old. Step 0 counts as the oldest neighbor."""
+    It drops the one whose neighbors are closest, so each has time to grow old. Step 0 counts as the
+    oldest neighbor.
+    """
     kept = list(newest_first)
     while len(kept) > last + older:
         distances = [max(1, kept[0].step - step) for step in (*(c.step for c in kept), 0)]
-        gaps = {index: distances[index + 1] / distances[index - 1] for index in range(last, len(kept))}
+        gaps = {
+            index: distances[index + 1] / distances[index - 1] for index in range(last, len(kept))
+        }
         del kept[min(gaps, key=gaps.__getitem__)]
     return kept
 
 
 def _find_kept(newest_first: Sequence[CatalogEntry], steps: Collection[int | None]) -> list[str]:
-    """Return at most two URLs. Of several checkpoints of one step, the oldest has the state from before the restart."""
+    """Return at most two URLs.
+
+    Of several checkpoints of one step, the oldest has the state from before the restart.
+    """
     by_step = {c.step: c.url for c in newest_first if c.step in steps and c.manifest}
     urls = list(by_step.values())
     return urls[:1] + urls[-1:]
 
 
 def select_removable(
-    newest_first: Sequence[str], keep_last: int, verified: Collection[str], in_use: Collection[str | None], damaged: Collection[str] = ()
+    newest_first: Sequence[str],
+    keep_last: int,
+    verified: Collection[str],
+    in_use: Collection[str | None],
+    damaged: Collection[str] = (),
 ) -> list[str]:
-    """Return the URLs to remove, oldest first. ``verified``: read back without errors; ``damaged``: do not count towards ``keep_last``."""
+    """Return the URLs to remove, oldest first.
+
+    ``verified``: read back without errors; ``damaged``: do not count towards ``keep_last``.
+    """
     sound = [url for url in newest_first if url not in damaged]
     proven = next((i for i, url in enumerate(sound) if url in verified), None)
     if proven is None:

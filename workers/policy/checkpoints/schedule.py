@@ -21,32 +21,58 @@ STORAGE_PAUSE_S = 1.0
 STORAGE_PAUSE_MAX_S = 60.0
 
 
-def find_common_pin(statuses: Sequence[AgentStatus], world_size: int) -> tuple[int | None, set[int]]:
+def find_common_pin(
+    statuses: Sequence[AgentStatus], world_size: int
+) -> tuple[int | None, set[int]]:
     """Return (the step that every rank has pinned, steps that only some ranks can pin any more)."""
     pins = {rank: step for s in statuses for rank, step in s.pinned.items()}
     if not pins:
         return None, set()
     newest = max(pins.values())
     ready = len(pins) == world_size and set(pins.values()) == {newest}
-    passed = {rank.rank for s in statuses for rank in s.ranks if rank.rank not in pins and (rank.step or 0) > newest + 1}
-    stale = {step for step in pins.values() if step < newest} | ({newest} if passed and not ready else set())
+    passed = {
+        rank.rank
+        for s in statuses
+        for rank in s.ranks
+        if rank.rank not in pins and (rank.step or 0) > newest + 1
+    }
+    stale = {step for step in pins.values() if step < newest} | (
+        {newest} if passed and not ready else set()
+    )
     return (newest if ready else None), stale
 
 
 def sum_save_progress(agents: Iterable[AgentObservation]) -> SaveProgress | None:
     """Return the progress of the current checkpoint, summed over the nodes that respond."""
-    parts = [a.status.saving for a in agents if a.status and a.status.saving and a.missing_since is None and not a.node_lost]
+    parts = [
+        a.status.saving
+        for a in agents
+        if a.status and a.status.saving and a.missing_since is None and not a.node_lost
+    ]
     if not parts:
         return None
     step = max(p.step for p in parts)
-    return SaveProgress(step, sum(p.bytes for p in parts if p.step == step), sum(p.total_bytes for p in parts if p.step == step))
+    return SaveProgress(
+        step,
+        sum(p.bytes for p in parts if p.step == step),
+        sum(p.total_bytes for p in parts if p.step == step),
+    )
 
 
 def choose_checkpoint_step(
-    group: Group, ranks: Sequence[RankReport], asked: tuple[int, int], now: float, missed: bool = False
+    group: Group,
+    ranks: Sequence[RankReport],
+    asked: tuple[int, int],
+    now: float,
+    missed: bool = False,
 ) -> int | None:
-    """Return the step to request if a checkpoint is due by time, or was ``missed``. ``asked``: (generation, step) of the last request."""
-    every = -math.inf if missed and not _pins_soon(group, ranks) else checkpoint_interval_s(group, now)
+    """Return the step to request if a checkpoint is due by time, or was ``missed``.
+
+    ``asked``: (generation, step) of the last request.
+    """
+    every = (
+        -math.inf if missed and not _pins_soon(group, ranks) else checkpoint_interval_s(group, now)
+    )
     steps = [r.step for r in ranks if r.step]
     if every is None or not steps or len(steps) < group.spec.world_size:
         return None
@@ -60,7 +86,10 @@ def choose_checkpoint_step(
 def _pins_soon(group: Group, ranks: Sequence[RankReport]) -> bool:
     """Return whether ``every_steps`` brings a checkpoint before a request could."""
     every = group.spec.checkpoint.every_steps
-    return isinstance(every, int) and choose_future_step(ranks) // every > min(r.step or 0 for r in ranks) // every
+    return (
+        isinstance(every, int)
+        and choose_future_step(ranks) // every > min(r.step or 0 for r in ranks) // every
+    )
 
 
 def choose_future_step(ranks: Sequence[RankReport]) -> int:
@@ -81,22 +110,37 @@ def storage_backoff_s(waited_s: float) -> float:
 
 
 def has_restart_cost_checkpoint(group: Group) -> bool:
-    """Return whether the last periodic checkpoint before the restored step is missing, and none was tried since the restart."""
+    """Return whether the last periodic checkpoint before the restored step is missing, and none was
+    tried since the restart.
+    """
     restore = group.restore
     every = group.spec.checkpoint.every_steps
     if restore is None or restore.url is not None or not isinstance(every, int):
         return False
     due = restore.reached_step // every * every
-    return due > (group.checkpoint_step or group.spec.committed_step) and group.checkpointing.asked[0] < group.generation.number
+    return (
+        due > (group.checkpoint_step or group.spec.committed_step)
+        and group.checkpointing.asked[0] < group.generation.number
+    )
 
 
 def checkpoint_interval_s(group: Group, now: float) -> float | None:
-    """Return the seconds from one checkpoint to the next request; None if checkpoints depend only on steps."""
+    """Return the seconds from one checkpoint to the next request; None if checkpoints depend only
+    on steps.
+    """
     policy = group.spec.checkpoint
     fixed = None if policy.every_seconds == "auto" else policy.every_seconds
     if "auto" not in (policy.every_steps, policy.every_seconds):
         return fixed
-    failures = [f for f in group.history.failures if f.at > now - group.spec.restart.window_s and not f.is_drill]
-    begun = min([f.at for f in failures] + [group.started_at if group.started_at is not None else now])
-    auto = auto_interval([c.write_seconds for c in group.stored.checkpoints], now - begun, len(failures))
+    failures = [
+        f
+        for f in group.history.failures
+        if f.at > now - group.spec.restart.window_s and not f.is_drill
+    ]
+    begun = min(
+        [f.at for f in failures] + [group.started_at if group.started_at is not None else now]
+    )
+    auto = auto_interval(
+        [c.write_seconds for c in group.stored.checkpoints], now - begun, len(failures)
+    )
     return auto if fixed is None else min(auto, fixed)

@@ -1,6 +1,8 @@
-"""PURE: decides from the ranks' flight recorders whether their collectives can still finish, and who holds them up.
+"""PURE: decides from the ranks' flight recorders whether their collectives can still finish, and
+who holds them up.
 
-A pending collective proves nothing by itself: the CPU queues it and goes on, and the GPU may compute for minutes before it gets there.
+A pending collective proves nothing by itself: the CPU queues it and goes on, and the GPU may
+compute for minutes before it gets there.
 """
 
 from __future__ import annotations
@@ -18,20 +20,36 @@ ELEMENTS_PER_S_WITH_TRAFFIC = 25e4
 
 
 def is_overdue(running_s: float, elements: int, traffic: bool) -> bool:
-    """Return whether a collective of this size should have ended. ``traffic``: its node moves data."""
-    return running_s > OVERDUE_S + elements / (ELEMENTS_PER_S_WITH_TRAFFIC if traffic else ELEMENTS_PER_S)
+    """Return whether a collective of this size should have ended.
+
+    ``traffic``: its node moves data.
+    """
+    return running_s > OVERDUE_S + elements / (
+        ELEMENTS_PER_S_WITH_TRAFFIC if traffic else ELEMENTS_PER_S
+    )
 
 
 def are_collectives_stuck(stacks: Collection[RankStacks]) -> bool:
-    """Return whether every pending collective is overdue, lacks a member, or meets another operation.
+    """Return whether every pending collective is overdue, lacks a member, or meets another
+    operation.
 
-    If every rank has one, that proves a hang. In a healthy job, all members have entered the oldest one, and it is on time."""
+    If every rank has one, that proves a hang. In a healthy job, all members have entered the oldest
+    one, and it is on time.
+    """
     entered_by_all: dict[str, int] = {}
     for group, number in (item for one in stacks for item in one.entered.items()):
         entered_by_all[group] = min(number, entered_by_all.get(group, number))
     pending = {one.pending for one in stacks if one.pending is not None}
-    names = Counter((group, number) for group, number, _ in {(one.group, one.number, one.name) for one in pending})
-    return all(one.overdue or one.number > entered_by_all.get(one.group, one.number) or names[one.group, one.number] > 1 for one in pending)
+    names = Counter(
+        (group, number)
+        for group, number, _ in {(one.group, one.number, one.name) for one in pending}
+    )
+    return all(
+        one.overdue
+        or one.number > entered_by_all.get(one.group, one.number)
+        or names[one.group, one.number] > 1
+        for one in pending
+    )
 
 
 def blame_by_collectives(stacks: Collection[RankStacks]) -> tuple[int | None, str] | None:
@@ -41,7 +59,11 @@ def blame_by_collectives(stacks: Collection[RankStacks]) -> tuple[int | None, st
         return None
     newest = {one.group: one for one in sorted(pending.values(), key=lambda one: one.number)}
     for idle in (one for one in stacks if one.pending is None):
-        missed = [newest[group] for group, number in idle.entered.items() if group in newest and number < newest[group].number]
+        missed = [
+            newest[group]
+            for group, number in idle.entered.items()
+            if group in newest and number < newest[group].number
+        ]
         if missed:
             return idle.rank, f"it has not entered {missed[0]}, in which others wait"
     counts = Counter(map(str, pending.values()))

@@ -1,6 +1,7 @@
 """PURE: finds the GPU error that ended a rank, in its exception and in its last words.
 
-While a collective is pending, NCCL's watchdog turns any such error into SIGABRT. The verdict must be the same with and without that.
+While a collective is pending, NCCL's watchdog turns any such error into SIGABRT. The verdict must
+be the same with and without that.
 """
 
 from __future__ import annotations
@@ -25,7 +26,11 @@ MEANINGS = {
     GpuFault.MEMORY: (FailureClass.OUT_OF_MEMORY, FailureCause.EXCEPTION, ""),
     GpuFault.LOST_PEER: _UNKNOWN,
     GpuFault.TIMEOUT: _UNKNOWN,
-    GpuFault.SYSTEM: (FailureClass.INFRASTRUCTURE, FailureCause.NETWORK, "; set NCCL_DEBUG=WARN in the job's env to see what failed"),
+    GpuFault.SYSTEM: (
+        FailureClass.INFRASTRUCTURE,
+        FailureCause.NETWORK,
+        "; set NCCL_DEBUG=WARN in the job's env to see what failed",
+    ),
     GpuFault.UNKNOWN: _UNKNOWN,
     GpuFault.UNLISTED: _UNKNOWN,
 }
@@ -35,21 +40,29 @@ _WATCHDOG = re.compile(r".*watchdog thread terminated with exception: |what\(\):
 
 def find_gpu_fault(rank: RankReport) -> GpuFaultMatch | None:
     """Return the GPU error of a rank that failed, or None."""
-    if rank.drill is not None or rank.launcher_lost or (rank.error is None and rank.signal not in (None, signal.SIGABRT)):
+    if (
+        rank.drill is not None
+        or rank.launcher_lost
+        or (rank.error is None and rank.signal not in (None, signal.SIGABRT))
+    ):
         return None
     printed = find_fault(rank.last_words)
     if rank.error is None:
         return printed
     raised = find_fault(f"{rank.error.type}: {rank.error.message}")
     # Without source code.
-    chained = find_fault("\n".join(line for line in rank.error.traceback.splitlines() if not line.startswith(" ")))
+    chained = find_fault(
+        "\n".join(line for line in rank.error.traceback.splitlines() if not line.startswith(" "))
+    )
     # The script may have handled it.
     if chained is not None and chained.fault in (GpuFault.USER, GpuFault.MEMORY):
         chained = None
     # It follows from the script's own error.
     if raised is None and printed is not None and MEANINGS[printed.fault] is not _BROKEN:
         printed = None
-    return min(filter(None, (raised, chained, printed)), key=lambda found: found.fault, default=None)
+    return min(
+        filter(None, (raised, chained, printed)), key=lambda found: found.fault, default=None
+    )
 
 
 def describe_gpu_fault(rank: RankReport, found: GpuFaultMatch) -> str:
@@ -57,12 +70,27 @@ def describe_gpu_fault(rank: RankReport, found: GpuFaultMatch) -> str:
     error = rank.error
     more = MEANINGS[found.fault][2]
     if error is None or found.line not in f"{error.type}: {error.message}":
-        return f"rank {rank.rank} failed with {_WATCHDOG.sub('', found.line)[:400]}{f' ({error.place})' if error else ''}{more}"
-    return f"rank {rank.rank} raised {error.type}: {found.line.removeprefix(f'{error.type}: ')[:400]} ({error.place}){more}"
+        return (
+            f"rank {rank.rank} failed with "
+            f"{_WATCHDOG.sub('', found.line)[:400]}{f' ({error.place})' if error else ''}{more}"
+        )
+    return (
+        f"rank {rank.rank} raised {error.type}: "
+        f"{found.line.removeprefix(f'{error.type}: ')[:400]} ({error.place}){more}"
+    )
 
 
 def extract_excerpt(rank: RankReport, found: GpuFaultMatch) -> str:
-    """Return the traceback or the last lines, without C++ frames. Messages that are not among them follow at the end."""
-    body = _CLUTTER.sub("", rank.error.traceback if rank.error else rank.tail).rstrip()[-(EXCERPT_CHARS // 2) :]
-    missing = [line for line in dict.fromkeys((*rank.last_words.splitlines(), found.line)) if line not in body]
+    """Return the traceback or the last lines, without C++ frames.
+
+    Messages that are not among them follow at the end.
+    """
+    body = _CLUTTER.sub("", rank.error.traceback if rank.error else rank.tail).rstrip()[
+        -(EXCERPT_CHARS // 2) :
+    ]
+    missing = [
+        line
+        for line in dict.fromkeys((*rank.last_words.splitlines(), found.line))
+        if line not in body
+    ]
     return "\n".join((body, *missing)).strip()[-EXCERPT_CHARS:]

@@ -1,6 +1,7 @@
-"""PURE: opens an incident at each failure and closes it when a later generation trains. The server does the same for lost attempts.
+"""PURE: opens an incident at each failure and closes it when a later generation trains.
 
-Invariant: each lost step counts in one incident, even if an outage has several.
+The server does the same for lost attempts. Invariant: each lost step counts in one incident, even
+if an outage has several.
 """
 
 from __future__ import annotations
@@ -35,7 +36,9 @@ def amend_incident(group: Group, **facts: Any) -> Group:
     if "blamed_node" in facts:
         facts["blamed_node_name"] = _node_name(group, facts["blamed_node"])
     incident = replace(group.recovery.incident, **facts)
-    return put_incident(replace(group, recovery=replace(group.recovery, incident=incident)), incident)
+    return put_incident(
+        replace(group, recovery=replace(group.recovery, incident=incident)), incident
+    )
 
 
 def _node_name(group: Group, node_id: str | None) -> str | None:
@@ -43,9 +46,21 @@ def _node_name(group: Group, node_id: str | None) -> str | None:
 
 
 def with_witnesses(verdict: FailureVerdict, group: Group, seen: GroupObservation) -> FailureVerdict:
-    """Add what the remaining agents saw. A coordinator that was away learns of a loss long after the ranks have ended."""
-    statuses = [a.status for a in seen.agents if a.status and a.missing_since is None and not (a.died or a.node_lost)]
-    ranks = [r for status in statuses for r in status.ranks if r.generation == group.generation.number and not r.serves]
+    """Add what the remaining agents saw.
+
+    A coordinator that was away learns of a loss long after the ranks have ended.
+    """
+    statuses = [
+        a.status
+        for a in seen.agents
+        if a.status and a.missing_since is None and not (a.died or a.node_lost)
+    ]
+    ranks = [
+        r
+        for status in statuses
+        for r in status.ranks
+        if r.generation == group.generation.number and not r.serves
+    ]
     ends = [r.ended_at for r in ranks if r.ended_at is not None and r.exit_code != 0]
     return replace(verdict, at=min([verdict.at, *ends]), is_unwitnessed=not ranks)
 
@@ -87,37 +102,71 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
     )
 
 
-def with_lost_steps(incident: Incident, step: int | None, source: Source, newest_step: int | None = None) -> Incident:
-    """Return the incident with the number of lost steps. ``step``: training continued from it; None if unknown.
+def with_lost_steps(
+    incident: Incident, step: int | None, source: Source, newest_step: int | None = None
+) -> Incident:
+    """Return the incident with the number of lost steps.
 
-    ``newest_step``: the steps up to it are repeated on purpose."""
+    ``step``: training continued from it; None if unknown.
+
+    ``newest_step``: the steps up to it are repeated on purpose.
+    """
     # The failure that ended its generation has lost these steps.
     if incident.action == FollowUp.RESTART_RANK:
         return incident
-    incident = replace(incident, resumed_step=step, restored_from=source, lost_steps=None, verification_steps=0)
+    incident = replace(
+        incident, resumed_step=step, restored_from=source, lost_steps=None, verification_steps=0
+    )
     if step is None or incident.last_step is None:
         return incident
     newest_step = step if newest_step is None else newest_step
     # The last reports may be older than the last snapshots.
     last_step = max(incident.last_step, newest_step)
-    return replace(incident, last_step=last_step, lost_steps=last_step - newest_step, verification_steps=newest_step - step)
+    return replace(
+        incident,
+        last_step=last_step,
+        lost_steps=last_step - newest_step,
+        verification_steps=newest_step - step,
+    )
 
 
-def resume_outage(incidents: Sequence[Incident], step: int, source: Source, newest_step: int | None) -> list[Incident]:
-    """Return those of the open ``incidents`` that a restore changes. Ranks have not run between them, so the first has the whole loss."""
+def resume_outage(
+    incidents: Sequence[Incident], step: int, source: Source, newest_step: int | None
+) -> list[Incident]:
+    """Return those of the open ``incidents`` that a restore changes.
+
+    Ranks have not run between them, so the first has the whole loss.
+    """
     counted = [i for i in incidents if not i.number and i.last_step is not None]
     # Else the last restore has failed.
     waiting = [i for i in counted if i.resumed_step is None] or counted[-1:]
-    later = (with_lost_steps(replace(i, last_step=0), step, source, newest_step) for i in waiting[1:])
+    later = (
+        with_lost_steps(replace(i, last_step=0), step, source, newest_step) for i in waiting[1:]
+    )
     return [with_lost_steps(waiting[0], step, source, newest_step), *later] if waiting else []
 
 
-def correct_outage(incidents: Sequence[Incident], last: LastStep | None, not_before: float) -> list[Incident]:
-    """Return the open incident that ended the ranks which made the ``last`` step, with that step and its time. Empty if agents saw them."""
+def correct_outage(
+    incidents: Sequence[Incident], last: LastStep | None, not_before: float
+) -> list[Incident]:
+    """Return the open incident that ended the ranks which made the ``last`` step, with that step
+    and its time.
+
+    Empty if agents saw them.
+    """
     if last is None:
         return []
-    own = [i for i in incidents if i.attempt == last.attempt and i.generation <= last.generation and not i.number]
-    if not own or not (incident := own[-1]).at_least or incident.last_step is None or incident.lost_steps is None:
+    own = [
+        i
+        for i in incidents
+        if i.attempt == last.attempt and i.generation <= last.generation and not i.number
+    ]
+    if (
+        not own
+        or not (incident := own[-1]).at_least
+        or incident.last_step is None
+        or incident.lost_steps is None
+    ):
         return []
     # Keys start again if a coordinator loses its state.
     earlier = (i for i in incidents[: incidents.index(incident)] if not i.number)
@@ -127,11 +176,21 @@ def correct_outage(incidents: Sequence[Incident], last: LastStep | None, not_bef
     # Not each step has metrics.
     stopped_at = last.at + max(0, incident.last_step - last.step) * last.seconds
     at = stopped_at if not_before <= stopped_at < incident.at else incident.at
-    return [replace(incident, at=at, last_step=incident.last_step + unseen, lost_steps=incident.lost_steps + unseen)]
+    return [
+        replace(
+            incident,
+            at=at,
+            last_step=incident.last_step + unseen,
+            lost_steps=incident.lost_steps + unseen,
+        )
+    ]
 
 
 def _list_open_incidents(group: Group) -> list[Incident]:
-    return sorted((i for i in group.history.incidents if i.recovered_at is None and not i.number), key=lambda i: i.key)
+    return sorted(
+        (i for i in group.history.incidents if i.recovered_at is None and not i.number),
+        key=lambda i: i.key,
+    )
 
 
 def _update(group: Group, incidents: Iterable[Incident]) -> Group:
@@ -144,21 +203,32 @@ def _update(group: Group, incidents: Iterable[Incident]) -> Group:
 
 
 def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
-    """Record where the next generation resumes: in the open incidents, and for those of earlier attempts, which the server has."""
+    """Record where the next generation resumes: in the open incidents, and for those of earlier
+    attempts, which the server has.
+    """
     if group.recovery is not None:
         group = put_incident(group, group.recovery.incident)
     if group.progress.counted_step is not None:  # the script reports no steps, and restores nothing
         return group
     if group.first and (group.first_restore is None or group.recovery is None):
-        group = replace(group, first_restore=FirstRestore(restore.step, restore.source, restore.newest_step))
-    return _update(group, resume_outage(_list_open_incidents(group), restore.step, restore.source, restore.newest_step))
+        group = replace(
+            group, first_restore=FirstRestore(restore.step, restore.source, restore.newest_step)
+        )
+    return _update(
+        group,
+        resume_outage(
+            _list_open_incidents(group), restore.step, restore.source, restore.newest_step
+        ),
+    )
 
 
 def needs_last_step(group: Group) -> bool:
     """Return whether ranks start whose predecessors may have trained unseen."""
     if group.stage is not CoordinatorState.TRAINING or group.generation.training:
         return False
-    return (group.first and group.spec.attempt > 1) or any(i.at_least for i in _list_open_incidents(group))
+    return (group.first and group.spec.attempt > 1) or any(
+        i.at_least for i in _list_open_incidents(group)
+    )
 
 
 def remember_last_step(group: Group, last: LastStep | None) -> Group:
@@ -166,7 +236,9 @@ def remember_last_step(group: Group, last: LastStep | None) -> Group:
         return group
     if last.attempt < group.spec.attempt and group.first_restore is not None:
         return replace(group, first_restore=replace(group.first_restore, last=last))
-    return _update(group, correct_outage(_list_open_incidents(group), last, group.time_account.opened_at))
+    return _update(
+        group, correct_outage(_list_open_incidents(group), last, group.time_account.opened_at)
+    )
 
 
 def describe_doubt(reasons: Iterable[str]) -> str:
@@ -176,7 +248,10 @@ def describe_doubt(reasons: Iterable[str]) -> str:
 
 
 def describe_lost_steps(group: Group, steps: int, differs: bool = False) -> str:
-    """Return what a restart cost that repeats ``steps``. If the job has warnings, it may have lost more than these."""
+    """Return what a restart cost that repeats ``steps``.
+
+    If the job has warnings, it may have lost more than these.
+    """
     count = f"{steps} step{'' if steps == 1 else 's'}"
     doubts = (EventReason.RESUME_DIFFERS, *group.log.doubts) if differs else group.log.doubts
     return f"{count} repeated, but {describe_doubt(doubts)}" if doubts else f"{count} lost"
@@ -190,13 +265,19 @@ def _describe_cost(group: Group, incident: Incident) -> str:
     bound = "at least " * incident.at_least
     verification = resumes[-1].verification if resumes else None
     if verification is Verification.DIFFERS:
-        return f", {bound}{describe_lost_steps(group, incident.lost_steps + incident.verification_steps, differs=True)}"
+        steps = incident.lost_steps + incident.verification_steps
+        return f", {bound}{describe_lost_steps(group, steps, differs=True)}"
     if group.log.doubts:
-        text = f", {bound}{describe_lost_steps(group, incident.lost_steps + incident.verification_steps)}"
+        steps = incident.lost_steps + incident.verification_steps
+        text = f", {bound}{describe_lost_steps(group, steps)}"
         on_purpose = ""
     else:
         text = f", {bound}{describe_lost_steps(group, incident.lost_steps)}"
-        on_purpose = f", {incident.verification_steps} repeated on purpose" if incident.verification_steps else ""
+        on_purpose = (
+            f", {incident.verification_steps} repeated on purpose"
+            if incident.verification_steps
+            else ""
+        )
     if not resumes or incident.restored_from is Source.NONE:
         return text
     return f"{text}{on_purpose}; verification: {verification or 'none yet'}"
@@ -208,7 +289,10 @@ def close_incident(incident: Incident, at: float) -> Incident:
 
 
 def with_script_resume(incident: Incident, step: int | None) -> Incident:
-    """Complete a closed incident of a script with counted steps. ``step``: that of its own checkpoint; None if unknown."""
+    """Complete a closed incident of a script with counted steps.
+
+    ``step``: that of its own checkpoint; None if unknown.
+    """
     # Then the count has missed steps.
     if step is None or incident.last_step is None or step > incident.last_step:
         return replace(incident, resumed_step=step, lost_steps=None, recovery_seconds=None)
@@ -219,12 +303,20 @@ def with_script_resume(incident: Incident, step: int | None) -> Incident:
 
 
 def with_later_loss(incident: Incident, later: LaterStage | None) -> Incident:
-    """Add the steps that a later stage has lost to a closed incident. If they are unknown, so is the sum."""
+    """Add the steps that a later stage has lost to a closed incident.
+
+    If they are unknown, so is the sum.
+    """
     if later is None or incident.lost_steps is None or incident.generation < later.first_generation:
         return incident
     reached = later.starts.step_before
     step = later.resumed_step
-    if incident.generation != later.previous_generation or not reached or step is None or step > reached:
+    if (
+        incident.generation != later.previous_generation
+        or not reached
+        or step is None
+        or step > reached
+    ):
         return replace(incident, lost_steps=None, recovery_seconds=None)
     # It has yet to catch up.
     return replace(incident, lost_steps=incident.lost_steps + reached - step, recovery_seconds=None)
@@ -235,10 +327,16 @@ def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: 
     incident = recovery.incident
     stopped = recovery.stopped_at or recovery.decided_at
     launched = max(r.started_at or now for r in ranks)
-    marks = [("detect", incident.at, recovery.decided_at), ("stop", recovery.decided_at, stopped), ("launch", stopped, launched)]
+    marks = [
+        ("detect", incident.at, recovery.decided_at),
+        ("stop", recovery.decided_at, stopped),
+        ("launch", stopped, launched),
+    ]
     end = launched
     if all(r.new_step_at is not None for r in ranks):
-        loaded = restored = max(launched, *((r.first_step_at if r.counted else r.loaded_at) or 0.0 for r in ranks))
+        loaded = restored = max(
+            launched, *((r.first_step_at if r.counted else r.loaded_at) or 0.0 for r in ranks)
+        )
         if loaded > launched:
             marks.append(("load", launched, loaded))
         if not any(r.counted for r in ranks):
@@ -260,15 +358,23 @@ def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gr
     group, incident = _close_all(group, ranks, now)
     if incident is not None:
         incident = _with_earlier(incident, [i for i in outage if i.key != incident.key])
-        message = f"{incident.cause}: {_describe_recovery(group, incident)}{_describe_cost(group, incident)}"
+        message = (
+            f"{incident.cause}: "
+            f"{_describe_recovery(group, incident)}{_describe_cost(group, incident)}"
+        )
         step = group.replicas.uncompared_after
         if step is not None:
-            message += f"; a flipped bit after step {step} may go unnoticed, because the replicas were not compared in full"
+            message += (
+                f"; a flipped bit after step {step} may go unnoticed, "
+                "because the replicas were not compared in full"
+            )
         group = group.with_event(now, EventReason.RECOVERED, message, incident.blamed_rank)
     full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance
     elastic = group.membership.elastic or all(r.elastic for r in ranks)
     group = group.with_membership(
-        elastic=elastic, last_trained_size=None, failed_sizes=frozenset() if full else group.membership.failed_sizes
+        elastic=elastic,
+        last_trained_size=None,
+        failed_sizes=frozenset() if full else group.membership.failed_sizes,
     )
     return group.with_generation(training=True)
 
@@ -298,13 +404,27 @@ def _describe_recovery(group: Group, incident: Incident) -> str:
     if incident.recovery_seconds is None:
         return "the script runs again, but KeepStep cannot tell which steps it repeats"
     if "first_step" in incident.phases_ms:
-        source = "the script's own checkpoint" if is_counted else name_source(incident.restored_from)
-        return f"recovered in {'at least ' * incident.at_least}{incident.recovery_seconds:.3f} s from {source}"
-    silent = "the script has made no new step" if group.progress.reports_steps or is_counted else "the script reports no steps"
-    return f"relaunched in {incident.recovery_seconds:.3f} s; {silent}, so KeepStep cannot tell when training continued"
+        source = (
+            "the script's own checkpoint" if is_counted else name_source(incident.restored_from)
+        )
+        return (
+            f"recovered in {'at least ' * incident.at_least}{incident.recovery_seconds:.3f} s "
+            f"from {source}"
+        )
+    silent = (
+        "the script has made no new step"
+        if group.progress.reports_steps or is_counted
+        else "the script reports no steps"
+    )
+    return (
+        f"relaunched in {incident.recovery_seconds:.3f} s; "
+        f"{silent}, so KeepStep cannot tell when training continued"
+    )
 
 
-def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple[Group, Incident | None]:
+def _close_all(
+    group: Group, ranks: tuple[RankReport, ...], now: float
+) -> tuple[Group, Incident | None]:
     """Close all open incidents. Return also the newest one, or None if there was no recovery."""
     if group.recovery is None:
         return group, None

@@ -1,6 +1,7 @@
 """PURE: finds out whether a restart has continued the training, and warns if it has not.
 
-Only proof makes steps count as lost: the restored step, the optimizer's own count, or the fingerprints of the weights.
+Only proof makes steps count as lost: the restored step, the optimizer's own count, or the
+fingerprints of the weights.
 """
 
 from __future__ import annotations
@@ -15,27 +16,50 @@ from workers.policy.diagnosis.protection import DECLARED, PROVEN, decide_protect
 from workers.policy.model.group import Group
 
 REMEDIES = {
-    ProtectionLevel.OWN_CHECKPOINTS: "Check that the script saves checkpoints often enough, and loads them",
+    ProtectionLevel.OWN_CHECKPOINTS: (
+        "Check that the script saves checkpoints often enough, and loads them"
+    ),
     ProtectionLevel.SNAPSHOTS: "To have a checkpoint sooner, lower `checkpoint.every_steps`",
 }
 
 
 def remember_start(group: Group, now: float) -> Group:
-    """Judge each generation's start once, by rank 0. Call it before the group takes the steps of its ranks."""
+    """Judge each generation's start once, by rank 0.
+
+    Call it before the group takes the steps of its ranks.
+    """
     starts = group.protection.starts
     rank = group.ranks[0]
     if starts.generation != group.generation.number:
-        step_before = group.progress.best_step if group.progress.reports_steps else group.progress.counted_step
-        starts = replace(starts, generation=group.generation.number, kind=None, step_before=step_before)
+        step_before = (
+            group.progress.best_step
+            if group.progress.reports_steps
+            else group.progress.counted_step
+        )
+        starts = replace(
+            starts, generation=group.generation.number, kind=None, step_before=step_before
+        )
     if rank.rank != 0:
         return group.with_protection(starts=starts)
-    shows_no_steps = group.generation.number > 0 and starts.step_before is None and is_unseen(group, now)
+    shows_no_steps = (
+        group.generation.number > 0 and starts.step_before is None and is_unseen(group, now)
+    )
     judged = _follow_start(starts, rank, shows_no_steps)
-    return _warn(group.with_protection(starts=judged), f"Generation {group.generation.number}", starts, judged, rank, now)
+    return _warn(
+        group.with_protection(starts=judged),
+        f"Generation {group.generation.number}",
+        starts,
+        judged,
+        rank,
+        now,
+    )
 
 
 def remember_later_stage(group: Group, now: float) -> Group:
-    """Judge the starts of a ``LaterStage`` by the same rules. Call it after the group has taken the steps of its ranks."""
+    """Judge the starts of a ``LaterStage`` by the same rules.
+
+    Call it after the group has taken the steps of its ranks.
+    """
     later = group.protection.later_stage
     after_step = group.progress.best_step or 0
     if later and (later.after_step < after_step or group.ranks[0].counted):
@@ -43,17 +67,27 @@ def remember_later_stage(group: Group, now: float) -> Group:
         later = None
     if not _runs_later_stage(group.ranks[0], later):
         return group
-    later = later or LaterStage(after_step, group.generation.number, starts=StartHistory(group.generation.number))
+    later = later or LaterStage(
+        after_step, group.generation.number, starts=StartHistory(group.generation.number)
+    )
     starts = later.starts
     rank = _as_counted(group.ranks[0])
     if starts.generation != group.generation.number:
         later = replace(later, previous_generation=starts.generation, resumed_step=None)
-        starts = replace(starts, generation=group.generation.number, kind=None, step_before=later.step)
-    judged = _follow_start(starts, rank, shows_no_steps=later.previous_generation is not None and later.step is None)
+        starts = replace(
+            starts, generation=group.generation.number, kind=None, step_before=later.step
+        )
+    judged = _follow_start(
+        starts, rank, shows_no_steps=later.previous_generation is not None and later.step is None
+    )
     later = replace(later, starts=judged)
     if rank.step:
         step = rank.step if rank.loaded_step is not None or judged.counts_from_zero else 0
-        later = replace(later, step=step, resumed_step=0 if judged.counts_from_zero else rank.loaded_step or None)
+        later = replace(
+            later,
+            step=step,
+            resumed_step=0 if judged.counts_from_zero else rank.loaded_step or None,
+        )
     subject = f"In generation {group.generation.number}, the training after step {after_step:,}"
     return _warn(group.with_protection(later_stage=later), subject, starts, judged, rank, now)
 
@@ -65,13 +99,21 @@ def _runs_later_stage(rank: RankReport, later: LaterStage | None) -> bool:
         return rank.has_stepped_down
     # A restart may skip the finished stage. Only a later stage that made the script's first counted
     # update has fingerprints.
-    return bool(rank.updates and later and (later.starts.first_update or later.starts.generation == rank.generation))
+    return bool(
+        rank.updates
+        and later
+        and (later.starts.first_update or later.starts.generation == rank.generation)
+    )
 
 
 def _as_counted(rank: RankReport) -> RankReport:
     """Return the report as if no stage had come before the rank's updates."""
-    step, loaded_step = (rank.updates.step, rank.updates.loaded_step) if rank.updates else (None, None)
-    return replace(rank, counted=step is not None, step=step, loaded_step=loaded_step, restored=None)
+    step, loaded_step = (
+        (rank.updates.step, rank.updates.loaded_step) if rank.updates else (None, None)
+    )
+    return replace(
+        rank, counted=step is not None, step=step, loaded_step=loaded_step, restored=None
+    )
 
 
 def _follow_start(starts: StartHistory, rank: RankReport, shows_no_steps: bool) -> StartHistory:
@@ -88,7 +130,9 @@ def _follow_start(starts: StartHistory, rank: RankReport, shows_no_steps: bool) 
     if starts.kind is StartKind.FIRST:
         starts = replace(starts, first_update=rank.first_update, first_step=rank.loaded_step or 0)
     if starts.kind is StartKind.STARTED_OVER:
-        starts = replace(starts, highest_lost_step=max(starts.highest_lost_step, starts.step_before or 0))
+        starts = replace(
+            starts, highest_lost_step=max(starts.highest_lost_step, starts.step_before or 0)
+        )
     return starts
 
 
@@ -100,17 +144,30 @@ def judge_start(starts: StartHistory, rank: RankReport) -> StartKind:
     if rank.restored is not None:
         return StartKind.RESUMED if rank.restored else StartKind.STARTED_OVER
     if rank.loaded_step:  # a script may load the same checkpoint at every start
-        return StartKind.STARTED_OVER if rank.loaded_step == starts.first_step else StartKind.RESUMED
+        return (
+            StartKind.STARTED_OVER if rank.loaded_step == starts.first_step else StartKind.RESUMED
+        )
     first = starts.first_update
     newest = rank.first_update
     if first is None or newest is None:
         return StartKind.UNVERIFIED
     if newest.has_optimizer_state and not first.has_optimizer_state:
         return StartKind.RESUMED
-    return StartKind.STARTED_OVER if set(first.fingerprints) & set(newest.fingerprints) else StartKind.UNVERIFIED
+    return (
+        StartKind.STARTED_OVER
+        if set(first.fingerprints) & set(newest.fingerprints)
+        else StartKind.UNVERIFIED
+    )
 
 
-def _warn(group: Group, subject: str, before: StartHistory, starts: StartHistory, rank: RankReport, now: float) -> Group:
+def _warn(
+    group: Group,
+    subject: str,
+    before: StartHistory,
+    starts: StartHistory,
+    rank: RankReport,
+    now: float,
+) -> Group:
     if starts.kind in (before.kind, StartKind.FIRST, StartKind.RESUMED):
         return group
     report = decide_protection(group, now) or group.protection.report
@@ -121,13 +178,21 @@ def _warn(group: Group, subject: str, before: StartHistory, starts: StartHistory
     if starts.kind is StartKind.STARTED_OVER:
         text = f"started over, so the job lost {lost}"
     elif rank.loaded_step == 0:
-        text = f"began with a new optimizer. Unless the script has loaded its weights, it started over and lost {lost}"
+        text = (
+            "began with a new optimizer. Unless the script has loaded its weights, "
+            f"it started over and lost {lost}"
+        )
     else:
-        text = f"may have started over. KeepStep cannot tell whether the script has loaded its own checkpoint. If not, the job lost {lost}"
+        text = (
+            "may have started over. KeepStep cannot tell whether the script has loaded its own "
+            f"checkpoint. If not, the job lost {lost}"
+        )
     sentences = (f"{subject} {text}", REMEDIES.get(report.level, report.remedy))
     return group.with_event(now, EventReason.STARTED_OVER, ". ".join(filter(None, sentences)))
 
 
 def _checks_own_start(report: ProtectionReport) -> bool:
-    """Return whether KeepStep's code in the rank takes part in the resume, as with the backups of a Keras fit."""
+    """Return whether KeepStep's code in the rank takes part in the resume, as with the backups of a
+    Keras fit.
+    """
     return report.level is not ProtectionLevel.NONE and report not in (DECLARED, PROVEN)

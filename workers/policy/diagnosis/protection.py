@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keepstep.protocol.protection import ADD_RESUME, NEVER_RESTORES, ProtectionLevel, ProtectionReport
+from keepstep.protocol.protection import (
+    ADD_RESUME,
+    NEVER_RESTORES,
+    ProtectionLevel,
+    ProtectionReport,
+)
 from workers.contract.messages import FailureClass, RankReport
 from workers.contract.protection import StartKind
 from workers.policy.diagnosis.verdict import FailureVerdict
@@ -13,12 +18,23 @@ from workers.policy.model.group import Group
 
 UNSEEN_S = 30.0  # a script that shows no step for this long may never show one
 ADD_CALLS = "To get snapshots, call `run.restore` and `run.step` in the script"
-SNAPSHOTS = ProtectionReport(ProtectionLevel.SNAPSHOTS, "KeepStep saves and restores the training state")
-DECLARED = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "`restart.resume` names the script's own checkpoints", ADD_CALLS)
-PROVEN = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The script has loaded its own checkpoint after a restart", ADD_CALLS)
+SNAPSHOTS = ProtectionReport(
+    ProtectionLevel.SNAPSHOTS, "KeepStep saves and restores the training state"
+)
+DECLARED = ProtectionReport(
+    ProtectionLevel.OWN_CHECKPOINTS,
+    "`restart.resume` names the script's own checkpoints",
+    ADD_CALLS,
+)
+PROVEN = ProtectionReport(
+    ProtectionLevel.OWN_CHECKPOINTS,
+    "The script has loaded its own checkpoint after a restart",
+    ADD_CALLS,
+)
 UNSEEN = ProtectionReport(
     ProtectionLevel.NONE,
-    "So far, KeepStep has seen no trainer that it knows, no `run.restore` and no update of an optimizer",
+    "So far, KeepStep has seen no trainer that it knows, "
+    "no `run.restore` and no update of an optimizer",
     f"If the script is still loading, wait for its first step. {ADD_RESUME}",
 )
 
@@ -27,7 +43,9 @@ def remember_protection(group: Group, now: float) -> Group:
     """Keep the level that the ranks show. It stays while they show none, as during a restart."""
     if any(rank.is_unasked for rank in group.ranks):
         group = group.with_protection(is_unasked=True)
-    if group.spec.restart.resume and any(_find_report(rank) not in (None, SNAPSHOTS) for rank in group.ranks):
+    if group.spec.restart.resume and any(
+        _find_report(rank) not in (None, SNAPSHOTS) for rank in group.ranks
+    ):
         group = group.with_protection(needs_resume_arguments=True)
     report = decide_protection(group, now)
     if report is None:
@@ -37,7 +55,10 @@ def remember_protection(group: Group, now: float) -> Group:
 
 
 def decide_protection(group: Group, now: float) -> ProtectionReport | None:
-    """Return the protection of the rank that has the least. None if the ranks do not show it yet."""
+    """Return the protection of the rank that has the least.
+
+    None if the ranks do not show it yet.
+    """
     reports = [report for report in map(_find_report, group.ranks) if report]
     if not reports and group.protection.report is None and is_unseen(group, now):
         reports = [UNSEEN]
@@ -48,7 +69,9 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
         return lowest
     if group.spec.restart.resume is not None:
         return DECLARED
-    has_resumed = group.protection.starts.kind is StartKind.RESUMED and any(rank.counted for rank in group.ranks)
+    has_resumed = group.protection.starts.kind is StartKind.RESUMED and any(
+        rank.counted for rank in group.ranks
+    )
     later = group.later_stage
     if later:
         has_resumed = later.starts.kind is StartKind.RESUMED
@@ -67,7 +90,9 @@ def is_unseen(group: Group, now: float) -> bool:
     """Return whether the script seems to do its work without any step that KeepStep sees."""
     if any(rank.step or rank.restored is not None for rank in group.ranks):
         return False
-    return _has_run(group, group.spec.timeouts.start_s if group.progress.reports_steps else UNSEEN_S, now)
+    return _has_run(
+        group, group.spec.timeouts.start_s if group.progress.reports_steps else UNSEEN_S, now
+    )
 
 
 def _has_run(group: Group, seconds: float, now: float) -> bool:
@@ -75,11 +100,19 @@ def _has_run(group: Group, seconds: float, now: float) -> bool:
     ranks = group.ranks
     if len(ranks) < group.spec.world_size:
         return False
-    return all(rank.exit_code == 0 for rank in ranks) or max((r.ended_at or now) - (r.started_at or now) for r in ranks) >= seconds
+    return (
+        all(rank.exit_code == 0 for rank in ranks)
+        or max((r.ended_at or now) - (r.started_at or now) for r in ranks) >= seconds
+    )
 
 
-def judge_protection(group: Group, ranks: Sequence[RankReport], now: float) -> FailureVerdict | None:
-    """Return a verdict if the job demands more. A script that shows nothing may still be loading, so it gets ``timeouts.start_s``."""
+def judge_protection(
+    group: Group, ranks: Sequence[RankReport], now: float
+) -> FailureVerdict | None:
+    """Return a verdict if the job demands more.
+
+    A script that shows nothing may still be loading, so it gets ``timeouts.start_s``.
+    """
     report = group.protection.report
     demanded = group.spec.restart.min_protection
     start_s = group.spec.timeouts.start_s
@@ -93,4 +126,6 @@ def judge_protection(group: Group, ranks: Sequence[RankReport], now: float) -> F
     evidence = report.describe_refusal(demanded)
     if not shown and any(rank.ended_at is None for rank in ranks):
         evidence += f". If the script was still loading, raise timeouts.start_s = {start_s:g} s"
-    return FailureVerdict(FailureClass.USER, FailureCause.LOW_PROTECTION, None, evidence, "low_protection", now)
+    return FailureVerdict(
+        FailureClass.USER, FailureCause.LOW_PROTECTION, None, evidence, "low_protection", now
+    )

@@ -1,6 +1,7 @@
 """PURE: tells from rank reports whether a generation is training, or how long it has been silent.
 
-Times are those of the events themselves, converted to the coordinator's clock, not those of the reports.
+Times are those of the events themselves, converted to the coordinator's clock, not those of the
+reports.
 """
 
 from __future__ import annotations
@@ -30,14 +31,19 @@ REPORT_DELAY_S = 0.5  # if a heartbeat is this late, the agent is silent, not it
 
 
 def mark_ended_if_raised(rank: RankReport, now: float) -> RankReport:
-    """Return the report, marked as ended if the script raised an exception and its process does not exit."""
+    """Return the report, marked as ended if the script raised an exception and its process does not
+    exit.
+    """
     if rank.ended_at is None and rank.failed_at is not None and now - rank.failed_at > EXIT_S:
         return replace(rank, exit_code=1, ended_at=rank.failed_at)
     return rank
 
 
 def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> float | None:
-    """Return when the generation made its first new step. Without reported steps, return a time shortly after its launch."""
+    """Return when the generation made its first new step.
+
+    Without reported steps, return a time shortly after its launch.
+    """
     if len(ranks) < group.spec.world_size:
         return None
     new_steps = [r.new_step_at for r in ranks]
@@ -69,18 +75,23 @@ def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) ->
             if name not in group.generation.nonfinite:
                 text = f"metric {name} on rank {rank.rank} became NaN or infinite at step {step}"
                 if not rank.restored_at and not group.spec.restart.stop_on_nan:
-                    text += ". Without snapshots, KeepStep cannot check the weights. Set restart.stop_on_nan to end such a job"
-                group = group.with_generation(nonfinite=(*group.generation.nonfinite, name)).with_event(
-                    now, Reason.NON_FINITE, text, rank.rank
-                )
+                    text += (
+                        ". Without snapshots, KeepStep cannot check the weights. "
+                        "Set restart.stop_on_nan to end such a job"
+                    )
+                group = group.with_generation(
+                    nonfinite=(*group.generation.nonfinite, name)
+                ).with_event(now, Reason.NON_FINITE, text, rank.rank)
     return group
 
 
-def measure_silence(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> GroupSilence | None:
-    """Return how long the current generation has shown no sign of life, and the limit. None if there is nothing to watch.
+def measure_silence(
+    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+) -> GroupSilence | None:
+    """Return how long the current generation has shown no sign of life, and the limit.
 
-    Agents measure ages, so clocks of different nodes are never compared. With ``hang_s: auto``, the limit counts from the last sign of
-    progress.
+    None if there is nothing to watch. Agents measure ages, so clocks of different nodes are never
+    compared. With ``hang_s: auto``, the limit counts from the last sign of progress.
     """
     alive = {r.rank: r for r in ranks if r.ended_at is None}
     if not alive:
@@ -90,31 +101,51 @@ def measure_silence(group: Group, seen: GroupObservation, ranks: tuple[RankRepor
     if group.spec.timeouts.hang_s == "auto" and any(r.has_left_trainer for r in alive.values()):
         return _unreported_silence(group, seen, alive, now)
     age = _age(group, seen, alive, now, lambda status: status.silent)
-    idle = _age(group, seen, alive, now, lambda status: status.silent | status.idle) if group.spec.timeouts.hang_s == "auto" else age
+    idle = (
+        _age(group, seen, alive, now, lambda status: status.silent | status.idle)
+        if group.spec.timeouts.hang_s == "auto"
+        else age
+    )
     limit, name = max(_limit(group, r) for r in alive.values())
     return GroupSilence(age, now - age, limit, name, progress_s=max(0.0, age - idle))
 
 
 def is_unattached(group: Group, ranks: tuple[RankReport, ...]) -> bool:
-    """Return whether no rank reports steps or has to. A script without KeepStep's calls may take any time to reach its trainer."""
-    return not any(r.reports_steps for r in ranks) and (group.protection.is_unasked or not group.expects_steps)
+    """Return whether no rank reports steps or has to.
+
+    A script without KeepStep's calls may take any time to reach its trainer.
+    """
+    return not any(r.reports_steps for r in ranks) and (
+        group.protection.is_unasked or not group.expects_steps
+    )
 
 
-def _unreported_silence(group: Group, seen: GroupObservation, alive: dict[int, RankReport], now: float) -> GroupSilence | None:
-    """Watch a script that reports no steps. It cannot announce an evaluation, so the time between counted steps has no limit."""
+def _unreported_silence(
+    group: Group, seen: GroupObservation, alive: dict[int, RankReport], now: float
+) -> GroupSilence | None:
+    """Watch a script that reports no steps.
+
+    It cannot announce an evaluation, so the time between counted steps has no limit.
+    """
     quiet = None
     limit = group.spec.timeouts.silence_s
     if limit:
         age = _age(group, seen, alive, now, lambda status: status.quiet)
         quiet = GroupSilence(age, now - age, limit, "timeouts.silence_s", steps=False)
-    if (group.progress.counted_step is None and not group.progress.reports_steps) or (quiet and quiet.over):
+    if (group.progress.counted_step is None and not group.progress.reports_steps) or (
+        quiet and quiet.over
+    ):
         return quiet
     age = _age(group, seen, alive, now, lambda status: status.silent)
     return GroupSilence(age, now - age, math.inf, "timeouts.silence_s")
 
 
 def _age(
-    group: Group, seen: GroupObservation, alive: dict[int, RankReport], now: float, of: Callable[[AgentStatus], dict[int, float]]
+    group: Group,
+    seen: GroupObservation,
+    alive: dict[int, RankReport],
+    now: float,
+    of: Callable[[AgentStatus], dict[int, float]],
 ) -> float:
     """Return the youngest age that the agents report, in seconds."""
     oldest_s = heartbeat_s(len(seen.agents)) + REPORT_DELAY_S
@@ -140,17 +171,24 @@ def stack_check_delay_s(group: Group, ranks: tuple[RankReport, ...]) -> float:
 
 def can_unstage(group: Group, ranks: tuple[RankReport, ...]) -> bool:
     """Return whether no rank needs the staged checkpoint any more."""
-    return len(ranks) == group.spec.world_size and all(r.restored_at or r.first_step_at or r.ended_at for r in ranks)
+    return len(ranks) == group.spec.world_size and all(
+        r.restored_at or r.first_step_at or r.ended_at for r in ranks
+    )
 
 
 def _limit(group: Group, rank: RankReport) -> tuple[float, str]:
-    """Return how many seconds a rank may go without a step in its phase, and the setting behind this limit."""
+    """Return how many seconds a rank may go without a step in its phase, and the setting behind
+    this limit.
+    """
     start = (group.spec.timeouts.start_s, "timeouts.start_s")
     # The first step compiles and warms up.
     if rank.step is None or rank.phase in (RankPhase.START, RankPhase.RESTORE):
         return start
     hang_s = group.spec.timeouts.hang_s
-    between_steps = (max(HANG_S, HANG_FACTOR * group.progress.longest_pause) if hang_s == "auto" else hang_s, "timeouts.hang_s")
+    between_steps = (
+        max(HANG_S, HANG_FACTOR * group.progress.longest_pause) if hang_s == "auto" else hang_s,
+        "timeouts.hang_s",
+    )
     return max(start, between_steps) if rank.phase in ANNOUNCED else between_steps
 
 

@@ -1,7 +1,8 @@
-"""PURE: finds out why ranks ended, which rank is to blame, and which budget pays. ``hang_proof`` judges hangs.
+"""PURE: finds out why ranks ended, which rank is to blame, and which budget pays.
 
-Signals that KeepStep sent are never blamed. An error that only reports a lost peer is secondary: the first other failure is the cause.
-Equal causes at the same place have equal signatures.
+``hang_proof`` judges hangs. Signals that KeepStep sent are never blamed. An error that only reports
+a lost peer is secondary: the first other failure is the cause. Equal causes at the same place have
+equal signatures.
 """
 
 from __future__ import annotations
@@ -97,14 +98,22 @@ class FailureVerdict:
 
     @property
     def from_outside(self) -> bool:
-        """Whether something outside the program ended the rank: a kill that was not for lack of memory, or a drill."""
+        """Whether something outside the program ended the rank: a kill that was not for lack of
+        memory, or a drill.
+        """
         sent = self.signal if self.signal is not None else (self.exit_code or 0) - 128
-        return self.drill is not None or (self.kind == FailureClass.INFRASTRUCTURE and sent in KILLS)
+        return self.drill is not None or (
+            self.kind == FailureClass.INFRASTRUCTURE and sent in KILLS
+        )
 
 
 def has_failed(rank: RankReport) -> bool:
-    """Return whether the rank exited with a nonzero code or was killed by a signal that KeepStep did not send. A serving rank
-    must not exit at all."""
+    """Return whether the rank exited with a nonzero code or was killed by a signal that KeepStep
+    did not send.
+
+    A serving rank
+    must not exit at all.
+    """
     exited = rank.exit_code is not None and (rank.exit_code != 0 or rank.serves)
     return not rank.signaled_by_us and (exited or rank.signal is not None)
 
@@ -115,19 +124,26 @@ def is_secondary_failure(rank: RankReport) -> bool:
         return False
     found = _gpu_error(rank)
     if found is not None:
-        vague = found.fault >= GpuFault.SYSTEM and any(words in _gpu_messages(rank) for words in SECONDARY)
+        vague = found.fault >= GpuFault.SYSTEM and any(
+            words in _gpu_messages(rank) for words in SECONDARY
+        )
         return vague or found.fault in gpu_faults.WAITED
     if _only_signal(rank):
-        return rank.signal == signals.SIGABRT and _has_printed(rank, (ABORTED_BY_GLOO, *LOST_PEER_ABORTS))
+        return rank.signal == signals.SIGABRT and _has_printed(
+            rank, (ABORTED_BY_GLOO, *LOST_PEER_ABORTS)
+        )
     return _mentions_any(rank, SECONDARY) and not (
-        rank.role and _mentions_any(rank, REMOTE_OPERATION) and _mentions_any(rank, REMOTE_USER_ERRORS)
+        rank.role
+        and _mentions_any(rank, REMOTE_OPERATION)
+        and _mentions_any(rank, REMOTE_USER_ERRORS)
     )
 
 
 def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
     """Return the verdict on one generation, or None if no rank failed."""
     failures = sorted(
-        (r for r in ranks if has_failed(r)), key=lambda r: (is_secondary_failure(r), _is_ambiguous(r), r.ended_at or 0.0, r.rank)
+        (r for r in ranks if has_failed(r)),
+        key=lambda r: (is_secondary_failure(r), _is_ambiguous(r), r.ended_at or 0.0, r.rank),
     )
     if not failures:
         return None
@@ -139,7 +155,14 @@ def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
     if first.launcher_lost:
         evidence = f"the launcher on node {first.place.label} exited, which ended its ranks"
         signature = f"launcher_lost {first.node_index}"
-        return FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.LAUNCHER_LOST, None, evidence, signature, first.ended_at or 0.0)
+        return FailureVerdict(
+            FailureClass.INFRASTRUCTURE,
+            FailureCause.LAUNCHER_LOST,
+            None,
+            evidence,
+            signature,
+            first.ended_at or 0.0,
+        )
     found = _gpu_error(first)
     if found is not None:
         return _judge_gpu_error(first, found)
@@ -147,31 +170,69 @@ def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
 
 
 def has_only_secondary_failures(ranks: Sequence[RankReport]) -> bool:
-    """Return whether the real cause may still appear: all failures so far are secondary, and some ranks are running."""
+    """Return whether the real cause may still appear: all failures so far are secondary, and some
+    ranks are running.
+    """
     failures = [r for r in ranks if has_failed(r)]
     running = [r for r in ranks if r.exit_code is None and r.signal is None]
-    return bool(failures) and bool(running) and all(is_secondary_failure(r) for r in failures) and not any(r.exit_code == 0 for r in ranks)
+    return (
+        bool(failures)
+        and bool(running)
+        and all(is_secondary_failure(r) for r in failures)
+        and not any(r.exit_code == 0 for r in ranks)
+    )
 
 
-def judge_success(ranks: Sequence[RankReport], steps: int | None, missing: Sequence[str], now: float) -> FailureVerdict | None:
-    """Check ``success`` after all ranks exited with code 0. ``steps``: required of each rank; ``missing``: files that no node has."""
+def judge_success(
+    ranks: Sequence[RankReport], steps: int | None, missing: Sequence[str], now: float
+) -> FailureVerdict | None:
+    """Check ``success`` after all ranks exited with code 0.
+
+    ``steps``: required of each rank; ``missing``: files that no node has.
+    """
     behind = [r for r in ranks if steps is not None and max(r.step or 0, r.restored or 0) < steps]
     if not behind and not missing:
         return None
-    reached = [f"rank {r.rank} only reached step {max(r.step or 0, r.restored or 0)} of success.steps = {steps}" for r in behind[:1]]
+    reached = [
+        f"rank {r.rank} only reached step {max(r.step or 0, r.restored or 0)} of success.steps = "
+        f"{steps}"
+        for r in behind[:1]
+    ]
     if behind and behind[0].counted:
-        reached.append("KeepStep counted the optimizer's updates, so use `outputs` instead if the script counts differently")
+        reached.append(
+            "KeepStep counted the optimizer's updates, so use `outputs` instead if the script "
+            "counts differently"
+        )
     not_found = [f"success.files not found: {', '.join(missing[:5])}"] if missing else []
-    evidence = f"all ranks exited with code 0, but the job is incomplete: {'; '.join(reached + not_found)}"
+    evidence = (
+        f"all ranks exited with code 0, but the job is incomplete: {'; '.join(reached + not_found)}"
+    )
     blamed, tail = (behind[0].rank, behind[0].tail) if behind else (None, "")
     at = max((r.ended_at or now for r in ranks), default=now)
-    return FailureVerdict(FailureClass.USER, FailureCause.INCOMPLETE, blamed, evidence, "incomplete", at, excerpt=tail, exit_code=0)
+    return FailureVerdict(
+        FailureClass.USER,
+        FailureCause.INCOMPLETE,
+        blamed,
+        evidence,
+        "incomplete",
+        at,
+        excerpt=tail,
+        exit_code=0,
+    )
 
 
 def judge_unseen_files(files: Sequence[str], now: float) -> FailureVerdict:
-    """Return the verdict for a node that does not report whether it has the files. The script is not to blame."""
-    evidence = f"all ranks exited with code 0, but some nodes did not report whether success.files exist: {', '.join(files[:5])}"
-    return FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.FILES_UNSEEN, None, evidence, "files_unseen", now)
+    """Return the verdict for a node that does not report whether it has the files.
+
+    The script is not to blame.
+    """
+    evidence = (
+        "all ranks exited with code 0, but some nodes did not report whether success.files "
+        f"exist: {', '.join(files[:5])}"
+    )
+    return FailureVerdict(
+        FailureClass.INFRASTRUCTURE, FailureCause.FILES_UNSEEN, None, evidence, "files_unseen", now
+    )
 
 
 def _early_exit(early: RankReport, victim: RankReport) -> FailureVerdict:
@@ -190,38 +251,71 @@ def _early_exit(early: RankReport, victim: RankReport) -> FailureVerdict:
 
 
 def _only_signal(rank: RankReport) -> bool:
-    """Return whether a signal explains the rank's end. A crash that follows an exception does not."""
-    from_outside = rank.signal in KILLS or rank.drill is not None or _has_printed(rank, LOST_PEER_ABORTS)
+    """Return whether a signal explains the rank's end.
+
+    A crash that follows an exception does not.
+    """
+    from_outside = (
+        rank.signal in KILLS or rank.drill is not None or _has_printed(rank, LOST_PEER_ABORTS)
+    )
     return rank.signal is not None and (rank.error is None or from_outside)
 
 
 def _gpu_error(rank: RankReport) -> GpuFaultMatch | None:
     found = None if rank.signal in KILLS else find_gpu_fault(rank)
     clearer = (*ADDRESS_IN_USE, *OUT_OF_MEMORY_WORDS, *DISK_FULL_WORDS)
-    if found is not None and found.fault >= GpuFault.SYSTEM and rank.error and _message_has(rank, clearer):
+    if (
+        found is not None
+        and found.fault >= GpuFault.SYSTEM
+        and rank.error
+        and _message_has(rank, clearer)
+    ):
         return None
     return found
 
 
 def _is_ambiguous(rank: RankReport) -> bool:
-    """Return whether another rank's failure may have caused this one's. NCCL reports some lost peers as system errors."""
+    """Return whether another rank's failure may have caused this one's.
+
+    NCCL reports some lost peers as system errors.
+    """
     found = _gpu_error(rank)
     return found is not None and found.fault >= GpuFault.SYSTEM
 
 
 def _judge_gpu_error(rank: RankReport, found: GpuFaultMatch) -> FailureVerdict:
-    kind, cause, _ = gpu_faults.MEANINGS[GpuFault.LOST_PEER if is_secondary_failure(rank) else found.fault]
+    kind, cause, _ = gpu_faults.MEANINGS[
+        GpuFault.LOST_PEER if is_secondary_failure(rank) else found.fault
+    ]
     evidence = gpu_faults.describe_gpu_fault(rank, found)
     excerpt = gpu_faults.extract_excerpt(rank, found)
     # Kernels run behind the script, so one error shows at changing places. Running out of memory
     # does not.
-    signature = f"{rank.error.type} at {rank.error.place}" if rank.error and found.fault is GpuFault.MEMORY else found.text
-    return FailureVerdict(kind, cause, rank.rank, evidence, signature, rank.ended_at or 0.0, excerpt, rank.exit_code, rank.signal)
+    signature = (
+        f"{rank.error.type} at {rank.error.place}"
+        if rank.error and found.fault is GpuFault.MEMORY
+        else found.text
+    )
+    return FailureVerdict(
+        kind,
+        cause,
+        rank.rank,
+        evidence,
+        signature,
+        rank.ended_at or 0.0,
+        excerpt,
+        rank.exit_code,
+        rank.signal,
+    )
 
 
 def _judge_signal(rank: RankReport) -> FailureVerdict:
     assert rank.signal is not None
-    name = signals.Signals(rank.signal).name if rank.signal in set(signals.Signals) else f"signal {rank.signal}"
+    name = (
+        signals.Signals(rank.signal).name
+        if rank.signal in set(signals.Signals)
+        else f"signal {rank.signal}"
+    )
     # A crash of the program may hit any rank.
     who = f" rank {rank.rank}" if rank.signal in KILLS else ""
     kind = FailureClass.INFRASTRUCTURE
@@ -235,13 +329,25 @@ def _judge_signal(rank: RankReport) -> FailureVerdict:
         how = f": {rank.oom_killed}" + (f" (drill {rank.drill})" if rank.drill else "")
     evidence = f"rank {rank.rank} was killed by {name}{how}"
     at = rank.ended_at or 0.0
-    return FailureVerdict(kind, cause, rank.rank, evidence, signature, at, rank.tail, signal=rank.signal, drill=rank.drill)
+    return FailureVerdict(
+        kind,
+        cause,
+        rank.rank,
+        evidence,
+        signature,
+        at,
+        rank.tail,
+        signal=rank.signal,
+        drill=rank.drill,
+    )
 
 
 def _judge_exit(rank: RankReport) -> FailureVerdict:
     at = rank.ended_at or 0.0
     if rank.drill is not None and rank.exit_code == DRILL_EXIT_CODE:
-        evidence = f"rank {rank.rank} exited with code {rank.exit_code}, injected by drill {rank.drill}"
+        evidence = (
+            f"rank {rank.rank} exited with code {rank.exit_code}, injected by drill {rank.drill}"
+        )
         return FailureVerdict(
             FailureClass.INFRASTRUCTURE,
             FailureCause.EXIT_CODE,
@@ -256,18 +362,39 @@ def _judge_exit(rank: RankReport) -> FailureVerdict:
     error = rank.error
     default_cause = FailureCause.EXCEPTION if error is not None else FailureCause.EXIT_CODE
     kind, cause, how = next((k, c, h) for applies, k, c, h in CLASSES if applies(rank))
-    more = how.format(oom_killed=rank.oom_killed, disk=rank.disk_full or "the error says so, but there is free space now")
+    more = how.format(
+        oom_killed=rank.oom_killed,
+        disk=rank.disk_full or "the error says so, but there is free space now",
+    )
     if error is None:
         by_shell = _BY_SHELL.get(rank.exit_code or 0)
         killed = f": its command was killed by {by_shell}" if by_shell else ""
         evidence = f"rank {rank.rank} exited with code {rank.exit_code}{killed}{more}"
         signature = f"{cause or 'exit code'} {rank.exit_code} rank {rank.rank}"
-        return FailureVerdict(kind, cause or default_cause, rank.rank, evidence, signature, at, rank.tail, rank.exit_code)
+        return FailureVerdict(
+            kind,
+            cause or default_cause,
+            rank.rank,
+            evidence,
+            signature,
+            at,
+            rank.tail,
+            rank.exit_code,
+        )
     drill = rank.drill if rank.drill == "oom" and kind == FailureClass.OUT_OF_MEMORY else None
     evidence = f"rank {rank.rank} raised {error.summary}{more}"
     signature = f"{error.type} at {error.place}"
     return FailureVerdict(
-        kind, cause or default_cause, rank.rank, evidence, signature, at, error.traceback[-8192:], rank.exit_code, rank.signal, drill
+        kind,
+        cause or default_cause,
+        rank.rank,
+        evidence,
+        signature,
+        at,
+        error.traceback[-8192:],
+        rank.exit_code,
+        rank.signal,
+        drill,
     )
 
 
@@ -294,7 +421,9 @@ def _message_has(rank: RankReport, words: Sequence[str]) -> bool:
 
 
 def _is_disk_full(rank: RankReport) -> bool:
-    return _message_has(rank, DISK_FULL_WORDS) or (rank.disk_full is not None and not _type_is(rank, NEVER_DISK_FULL))
+    return _message_has(rank, DISK_FULL_WORDS) or (
+        rank.disk_full is not None and not _type_is(rank, NEVER_DISK_FULL)
+    )
 
 
 # Classifies exceptions and exit codes; the first row that applies counts. Columns: condition,
@@ -313,11 +442,24 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | 
         ", but its role must serve until the job ends; call keepstep.start()",
     ),
     # By its text, because full shared memory may have no room for the error report either.
-    (lambda r: _mentions_any(r, [f"{NoRoomForSnapshots.__name__}: "]), FailureClass.OUT_OF_MEMORY, None, f"; {UNPROTECTED}"),
-    (lambda r: _type_is(r, OUT_OF_MEMORY_TYPES), FailureClass.OUT_OF_MEMORY, None, ""),
-    (lambda r: r.error is not None and _message_has(r, OUT_OF_MEMORY_WORDS), FailureClass.OUT_OF_MEMORY, None, ""),
     (
-        lambda r: r.oom_killed is not None and (r.exit_code == 128 + signals.SIGKILL or _mentions_any(r, CHILD_KILLED)),
+        lambda r: _mentions_any(r, [f"{NoRoomForSnapshots.__name__}: "]),
+        FailureClass.OUT_OF_MEMORY,
+        None,
+        f"; {UNPROTECTED}",
+    ),
+    (lambda r: _type_is(r, OUT_OF_MEMORY_TYPES), FailureClass.OUT_OF_MEMORY, None, ""),
+    (
+        lambda r: r.error is not None and _message_has(r, OUT_OF_MEMORY_WORDS),
+        FailureClass.OUT_OF_MEMORY,
+        None,
+        "",
+    ),
+    (
+        lambda r: (
+            r.oom_killed is not None
+            and (r.exit_code == 128 + signals.SIGKILL or _mentions_any(r, CHILD_KILLED))
+        ),
         FailureClass.OUT_OF_MEMORY,
         FailureCause.OOM_KILLED,
         ": {oom_killed}",
@@ -329,8 +471,18 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | 
         None,
         " (the port is in use. If your script sets it, use another port, or 0 for any free one)",
     ),
-    (lambda r: _type_is(r, STALE_STATE_TYPES), FailureClass.INFRASTRUCTURE, FailureCause.STALE_STATE, ""),
-    (lambda r: all(_mentions_any(r, [words]) for words in KERAS_3_FIT_WORDS), FailureClass.USER, None, f". {KERAS_3_FIT}"),
+    (
+        lambda r: _type_is(r, STALE_STATE_TYPES),
+        FailureClass.INFRASTRUCTURE,
+        FailureCause.STALE_STATE,
+        "",
+    ),
+    (
+        lambda r: all(_mentions_any(r, [words]) for words in KERAS_3_FIT_WORDS),
+        FailureClass.USER,
+        None,
+        f". {KERAS_3_FIT}",
+    ),
     (is_secondary_failure, FailureClass.UNKNOWN, None, ""),
     (
         lambda r: r.error is not None and _mentions_any(r, CHILD_KILLED),
@@ -339,6 +491,11 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | 
         "; a signal killed one of its child processes",
     ),
     (lambda r: r.error is None and r.exit_code in _BY_SHELL, FailureClass.INFRASTRUCTURE, None, ""),
-    (lambda r: r.error is not None and r.error.is_internal, FailureClass.INTERNAL, FailureCause.INTERNAL_ERROR, f"; {OUR_BUG}"),
+    (
+        lambda r: r.error is not None and r.error.is_internal,
+        FailureClass.INTERNAL,
+        FailureCause.INTERNAL_ERROR,
+        f"; {OUR_BUG}",
+    ),
     (lambda r: True, FailureClass.USER, None, ""),
 )

@@ -1,4 +1,6 @@
-"""PURE: decides what follows when the weights become NaN, or the loss stays far above its earlier level."""
+"""PURE: decides what follows when the weights become NaN, or the loss stays far above its earlier
+level.
+"""
 
 from __future__ import annotations
 
@@ -44,22 +46,45 @@ class _NanFinding:
 
 
 def handle_divergence(group: Group, seen: GroupObservation, now: float) -> Transition | None:
-    """Return what follows from new evidence. None: there is none. A study's trial reports NaN as its result."""
+    """Return what follows from new evidence.
+
+    None: there is none. A study's trial reports NaN as its result.
+    """
     abandoned = max((rollback.generation for rollback in group.protection.rollbacks), default=-1)
     if group.generation.number <= abandoned or group.spec.trial or group.stage in _HAS_CHOSEN:
         return None
     ranks = [rank for rank in group.ranks if rank.generation == group.generation.number]
-    nan = _find_in_samples(ranks) or _find_in_checkpoint(group, ranks) or _find_in_metrics(group, ranks)
-    if nan and group.log.nan_generation != group.generation.number and not _may_recover(group, ranks):
-        return None if _saves_good_state(group, seen, nan.step - nan.lag) else _handle_nan(group, nan, now)
+    nan = (
+        _find_in_samples(ranks)
+        or _find_in_checkpoint(group, ranks)
+        or _find_in_metrics(group, ranks)
+    )
+    if (
+        nan
+        and group.log.nan_generation != group.generation.number
+        and not _may_recover(group, ranks)
+    ):
+        return (
+            None
+            if _saves_good_state(group, seen, nan.step - nan.lag)
+            else _handle_nan(group, nan, now)
+        )
     for rise in (agent.status.rise for agent in seen.agents if agent.status):
-        if rise and rise.generation > abandoned and (rise.generation, rise.good_step) > group.log.last_rise and not _had_alarm(group, rise):
+        if (
+            rise
+            and rise.generation > abandoned
+            and (rise.generation, rise.good_step) > group.log.last_rise
+            and not _had_alarm(group, rise)
+        ):
             return _handle_rise(group, rise, now)
     return _mention_nan(group, ranks, now)
 
 
 def is_nan_in_doubt(group: Group, step: int) -> bool:
-    """Return whether a rollback may soon abandon ``step``. Its checkpoint could only displace a good one."""
+    """Return whether a rollback may soon abandon ``step``.
+
+    Its checkpoint could only displace a good one.
+    """
     if group.log.nan_generation == group.generation.number or step == group.step_to_keep:
         return False
     return any(0 < rank.nan_since <= step for rank in group.ranks)
@@ -71,7 +96,9 @@ def _may_recover(group: Group, ranks: list[RankReport]) -> bool:
     affected = [rank for rank in ranks if rank.nan_since]
     if not affected or restart.stop_on_nan or restart.divergence == "warn":
         return False
-    if group.stage is not CoordinatorState.TRAINING or any(rank.failed_at or has_failed(rank) for rank in ranks):
+    if group.stage is not CoordinatorState.TRAINING or any(
+        rank.failed_at or has_failed(rank) for rank in ranks
+    ):
         return False
     return not any(rank.ended_at or _has_lasted(group, rank) for rank in affected)
 
@@ -89,31 +116,57 @@ def _has_lasted(group: Group, rank: RankReport) -> bool:
 def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | None:
     """Record one event per generation for NaN that causes no alarm so far."""
     rank = next((rank for rank in ranks if rank.nan_step), None)
-    if rank is None or _WEIGHTS in group.generation.nonfinite or group.log.nan_generation == group.generation.number:
+    if (
+        rank is None
+        or _WEIGHTS in group.generation.nonfinite
+        or group.log.nan_generation == group.generation.number
+    ):
         return None
-    result = f"The script has up to {PATIENCE_STEPS} steps to restore them" if rank.nan_since else "The script has restored them"
+    result = (
+        f"The script has up to {PATIENCE_STEPS} steps to restore them"
+        if rank.nan_since
+        else "The script has restored them"
+    )
     text = f"the weights of rank {rank.rank} were NaN at step {rank.nan_step}. {result}"
-    return group.with_generation(nonfinite=(*group.generation.nonfinite, _WEIGHTS)).with_event(now, Reason.NON_FINITE, text, rank.rank)
+    return group.with_generation(nonfinite=(*group.generation.nonfinite, _WEIGHTS)).with_event(
+        now, Reason.NON_FINITE, text, rank.rank
+    )
 
 
 def _saves_good_state(group: Group, seen: GroupObservation, bad_step: int) -> bool:
-    """Return whether stopping the ranks now would abandon the write of the checkpoint that the rollback needs."""
-    is_saving = any(isinstance(task, SaveCheckpoint) and task.step < bad_step for task in seen.tasks)
-    return is_saving and group.stage is CoordinatorState.TRAINING and not any(rank.ended_at or rank.failed_at for rank in group.ranks)
+    """Return whether stopping the ranks now would abandon the write of the checkpoint that the
+    rollback needs.
+    """
+    is_saving = any(
+        isinstance(task, SaveCheckpoint) and task.step < bad_step for task in seen.tasks
+    )
+    return (
+        is_saving
+        and group.stage is CoordinatorState.TRAINING
+        and not any(rank.ended_at or rank.failed_at for rank in group.ranks)
+    )
 
 
 def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
-    first = min((rank for rank in ranks if rank.nan_since), key=lambda rank: rank.nan_since, default=None)
+    first = min(
+        (rank for rank in ranks if rank.nan_since), key=lambda rank: rank.nan_since, default=None
+    )
     if first is None:
         return None
     earliest = (first.finite_step or first.restored or 0) + 1
     step = first.nan_since
-    when = f"became NaN in one of the steps {earliest} to {step}" if earliest < step else f"have been NaN since step {step}"
+    when = (
+        f"became NaN in one of the steps {earliest} to {step}"
+        if earliest < step
+        else f"have been NaN since step {step}"
+    )
     return _NanFinding(step, first.rank, f"the weights of rank {first.rank} {when}")
 
 
 def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
-    """A large buffer may hold NaN on purpose, so a ruined checkpoint needs two of three more signs."""
+    """A large buffer may hold NaN on purpose, so a ruined checkpoint needs two of three
+    more signs.
+    """
     if not group.stored.checkpoints or not (
         ranks or group.stage is CoordinatorState.SAVING
     ):  # a new coordinator waits for reports, if any can come
@@ -130,20 +183,38 @@ def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | 
     was_clean = any(not checkpoint.ruined for checkpoint in compared)
     if is_unsampled + was_clean + (not newest.finite) < 2:
         return None
-    return _NanFinding(newest.step, None, f"the saved arrays have been NaN since step {newest.step} at the latest")
+    return _NanFinding(
+        newest.step, None, f"the saved arrays have been NaN since step {newest.step} at the latest"
+    )
 
 
 def _find_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
-    """Metrics count if the job says so, or if the script fails after they have turned NaN, and no sample clears its weights."""
-    first = min((rank for rank in ranks if rank.nonfinite_since), key=lambda rank: rank.nonfinite_since or 0, default=None)
+    """Metrics count if the job says so, or if the script fails after they have turned NaN, and no
+    sample clears its weights.
+    """
+    first = min(
+        (rank for rank in ranks if rank.nonfinite_since),
+        key=lambda rank: rank.nonfinite_since or 0,
+        default=None,
+    )
     if first is None or first.nonfinite_since is None:
         return None
-    is_suspect = first.nonfinite_since > max(first.finite_step or 0, (first.restored or 0) + 1) and _has_snapshots(group)
-    has_failed = is_suspect and (verdict := judge_failure(ranks)) is not None and verdict.kind is FailureClass.USER and not verdict.drill
+    is_suspect = first.nonfinite_since > max(
+        first.finite_step or 0, (first.restored or 0) + 1
+    ) and _has_snapshots(group)
+    has_failed = (
+        is_suspect
+        and (verdict := judge_failure(ranks)) is not None
+        and verdict.kind is FailureClass.USER
+        and not verdict.drill
+    )
     if not (group.spec.restart.stop_on_nan or has_failed):
         return None
     names = ", ".join(name for name, _ in first.nonfinite)
-    evidence = f"rank {first.rank} has reported NaN or infinite values of {names} since step {first.nonfinite_since}"
+    evidence = (
+        f"rank {first.rank} has reported NaN or infinite values of {names} since step "
+        f"{first.nonfinite_since}"
+    )
     # A loss comes from the weights of the step before.
     return _NanFinding(first.nonfinite_since, first.rank, evidence, lag=1)
 
@@ -153,25 +224,61 @@ def _has_snapshots(group: Group) -> bool:
 
 
 def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
-    verdict = FailureVerdict(FailureClass.USER, FailureCause.NON_FINITE, nan.rank, nan.evidence, FailureCause.NON_FINITE.value, now)
+    verdict = FailureVerdict(
+        FailureClass.USER,
+        FailureCause.NON_FINITE,
+        nan.rank,
+        nan.evidence,
+        FailureCause.NON_FINITE.value,
+        now,
+    )
     good_step = nan.step - 1 - nan.lag
     if group.spec.restart.divergence == "warn" and not group.spec.restart.stop_on_nan:
-        group = keep_good_checkpoint(group.with_log(nan_generation=group.generation.number), good_step)
+        group = keep_good_checkpoint(
+            group.with_log(nan_generation=group.generation.number), good_step
+        )
         return group.with_event(
-            now, EventReason.DIVERGED, f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`", nan.rank
+            now,
+            EventReason.DIVERGED,
+            f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`",
+            nan.rank,
         )
     # The repeated steps bring that checkpoint.
     group = replace(group, checkpointing=replace(group.checkpointing, missed=False))
     if group.stage not in _MAY_RESTART:
-        group = group.with_event(now, EventReason.DIVERGED, f"{nan.evidence}. The next start goes back to an earlier checkpoint", nan.rank)
+        group = group.with_event(
+            now,
+            EventReason.DIVERGED,
+            f"{nan.evidence}. The next start goes back to an earlier checkpoint",
+            nan.rank,
+        )
         return abandon_states(group, verdict.cause, good_step, nan.step)
     if not _has_snapshots(group):
-        return stop_ruined(group, now, verdict, good_step, Reason.NON_FINITE, "KeepStep has no snapshots of it, so it cannot roll back")
+        return stop_ruined(
+            group,
+            now,
+            verdict,
+            good_step,
+            Reason.NON_FINITE,
+            "KeepStep has no snapshots of it, so it cannot roll back",
+        )
     if has_tried_rollback(group, verdict.cause, nan.step):
-        why = "a rollback has not helped. Check the data and the learning rate there. If you expect NaN, set restart.divergence=warn"
+        why = (
+            "a rollback has not helped. Check the data and the learning rate there. "
+            "If you expect NaN, set restart.divergence=warn"
+        )
         return stop_ruined(group, now, verdict, nan.step - 1, Reason.NON_FINITE, why)
-    text = f"{nan.evidence}. KeepStep goes back to an earlier checkpoint and tries once more. If the NaN returns, the job stops"
-    return roll_back(group.with_event(now, EventReason.DIVERGED, text, nan.rank), now, verdict, good_step, nan.step)
+    text = (
+        f"{nan.evidence}. KeepStep goes back to an earlier checkpoint and tries once more. "
+        "If the NaN returns, the job stops"
+    )
+    return roll_back(
+        group.with_event(now, EventReason.DIVERGED, text, nan.rank),
+        now,
+        verdict,
+        good_step,
+        nan.step,
+    )
 
 
 def _had_alarm(group: Group, rise: LossRise) -> bool:
@@ -182,18 +289,38 @@ def _had_alarm(group: Group, rise: LossRise) -> bool:
 
 def _handle_rise(group: Group, rise: LossRise, now: float) -> Transition:
     group = group.with_log(last_rise=(rise.generation, max(rise.bad_step, rise.good_step)))
-    evidence = f"`{rise.metric}` rose from {rise.old:.4g} to {rise.new:.4g} after step {rise.good_step}, and has stayed high"
+    evidence = (
+        f"`{rise.metric}` rose from {rise.old:.4g} to {rise.new:.4g} after step {rise.good_step}, "
+        "and has stayed high"
+    )
     if not _has_snapshots(group):
-        return group.with_event(now, EventReason.DIVERGED, f"{evidence}. KeepStep has no checkpoints of this job, so keep one of your own")
+        return group.with_event(
+            now,
+            EventReason.DIVERGED,
+            f"{evidence}. KeepStep has no checkpoints of this job, so keep one of your own",
+        )
     if has_tried_rollback(group, FailureCause.LOSS_RISE, rise.good_step):
         evidence += ". A rollback has not helped"
     elif group.spec.restart.divergence == "roll_back" and group.stage in _MAY_RESTART:
-        group = group.with_event(now, EventReason.DIVERGED, f"{evidence}. KeepStep goes back to an earlier checkpoint and tries once more")
-        verdict = FailureVerdict(FailureClass.USER, FailureCause.LOSS_RISE, None, evidence, FailureCause.LOSS_RISE.value, now)
+        group = group.with_event(
+            now,
+            EventReason.DIVERGED,
+            f"{evidence}. KeepStep goes back to an earlier checkpoint and tries once more",
+        )
+        verdict = FailureVerdict(
+            FailureClass.USER,
+            FailureCause.LOSS_RISE,
+            None,
+            evidence,
+            FailureCause.LOSS_RISE.value,
+            now,
+        )
         return roll_back(group, now, verdict, rise.good_step, rise.bad_step)
     job = group.spec.job_id
     text = (
-        f"{evidence}. The job goes on, and keeps its last checkpoint from before, if it has one: see `keepstep checkpoints {job}`. "
-        f"To go back there, end the job, and run `keepstep retry {job} --step STEP` with other settings"
+        f"{evidence}. The job goes on, and keeps its last checkpoint from before, if it has one: "
+        f"see `keepstep checkpoints {job}`. "
+        f"To go back there, end the job, and run `keepstep retry {job} --step STEP` with other "
+        "settings"
     )
     return keep_good_checkpoint(group, rise.good_step).with_event(now, EventReason.DIVERGED, text)

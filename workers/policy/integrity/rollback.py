@@ -1,8 +1,10 @@
 """PURE: goes back to the newest checkpoint from before the state went wrong. It costs no budget.
 
-    roll_back -> the ranks stop -> ``restore_choice`` sees no snapshots and no abandoned checkpoints -> all ranks make a step -> done
+    roll_back -> the ranks stop -> ``restore_choice`` sees no snapshots and no abandoned checkpoints
+    -> all ranks make a step -> done
 
-A ``Rollback`` says which states are abandoned. It reaches later attempts through the server, and through a mark in storage.
+A ``Rollback`` says which states are abandoned. It reaches later attempts through the server, and
+through a mark in storage.
 """
 
 from __future__ import annotations
@@ -26,11 +28,17 @@ NEAR_STEPS = 100
 
 def count_rollbacks(group: Group, cause: FailureCause, bad_step: int) -> int:
     """Return how many rollbacks this fault has had."""
-    return sum(each.cause == cause and not is_past_rollback(each, bad_step) for each in group.protection.rollbacks)
+    return sum(
+        each.cause == cause and not is_past_rollback(each, bad_step)
+        for each in group.protection.rollbacks
+    )
 
 
 def has_tried_rollback(group: Group, cause: FailureCause, bad_step: int) -> bool:
-    """Return whether ``cause`` has had its rollback. A job earns another once it has gained more steps than the last one has cost."""
+    """Return whether ``cause`` has had its rollback.
+
+    A job earns another once it has gained more steps than the last one has cost.
+    """
     return count_rollbacks(group, cause, bad_step) > 0
 
 
@@ -39,28 +47,49 @@ def is_past_rollback(rollback: Rollback, step: int) -> bool:
     return step > rollback.bad_step + max(NEAR_STEPS, rollback.bad_step - rollback.good_step)
 
 
-def roll_back(group: Group, now: float, verdict: FailureVerdict, good_step: int, bad_step: int) -> GroupDecision:
-    """Record an incident, and restart from the newest checkpoint up to ``good_step``. ``bad_step``: where the fault showed."""
+def roll_back(
+    group: Group, now: float, verdict: FailureVerdict, good_step: int, bad_step: int
+) -> GroupDecision:
+    """Record an incident, and restart from the newest checkpoint up to ``good_step``.
+
+    ``bad_step``: where the fault showed.
+    """
     # Only a fault that returns is the script's.
     kind = FailureClass.UNKNOWN if verdict.kind is FailureClass.USER else verdict.kind
-    incident = replace(_open_incident(group, verdict, now), kind=kind, action_reason="the job rolls back")
-    group = put_incident(abandon_states(group, verdict.cause, good_step, bad_step), incident).with_event(
-        now, EventReason.FAILURE, incident.message, verdict.rank
+    incident = replace(
+        _open_incident(group, verdict, now), kind=kind, action_reason="the job rolls back"
     )
-    group = replace(group.stop_training(CoordinatorState.STOPPING, now), recovery=RecoveryProgress(incident, now))
-    return GroupDecision(group, (StopRanks(group.generation.number),), "RollingBack", now + REPEAT_S)
+    group = put_incident(
+        abandon_states(group, verdict.cause, good_step, bad_step), incident
+    ).with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
+    group = replace(
+        group.stop_training(CoordinatorState.STOPPING, now),
+        recovery=RecoveryProgress(incident, now),
+    )
+    return GroupDecision(
+        group, (StopRanks(group.generation.number),), "RollingBack", now + REPEAT_S
+    )
 
 
-def stop_ruined(group: Group, now: float, verdict: FailureVerdict, good_step: int, reason: Reason, why: str) -> GroupDecision:
-    """Fail the job without saving its state, and name the command that continues from a good one."""
-    restored = max((each.good_step for each in group.protection.rollbacks[-1:] if each.good_step <= good_step), default=0)
+def stop_ruined(
+    group: Group, now: float, verdict: FailureVerdict, good_step: int, reason: Reason, why: str
+) -> GroupDecision:
+    """Fail the job without saving its state, and name the command that continues from a
+    good one.
+    """
+    restored = max(
+        (each.good_step for each in group.protection.rollbacks[-1:] if each.good_step <= good_step),
+        default=0,
+    )
     group = abandon_states(group, verdict.cause, good_step, good_step + 1)
     step = group.checkpoint_step or restored
     retry = f"keepstep retry {group.spec.job_id}"
     command = f"{retry} --step {step}" if step > _first_step(group) else retry
     why = f"{why}. To continue, run `{command}`, and add your fix with --set or --working-dir"
     incident = replace(_open_incident(group, verdict, now), action=FollowUp.STOP, action_reason=why)
-    group = put_incident(group, incident).with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
+    group = put_incident(group, incident).with_event(
+        now, EventReason.FAILURE, incident.message, verdict.rank
+    )
     group = group.close(now, Outcome.FAILED, reason, f"{verdict.evidence}; {why}")
     return GroupDecision(group, (StopRanks(group.generation.number),), reason, now + REPEAT_S)
 
@@ -75,26 +104,45 @@ def _first_step(group: Group) -> int:
 
 
 def abandon_states(group: Group, cause: FailureCause, good_step: int, bad_step: int) -> Group:
-    """Give up all states after ``good_step``. The next start rolls back, in whichever attempt it comes."""
-    rollback = Rollback(cause.value, group.spec.attempt, group.generation.number, max(good_step, _first_step(group)), bad_step)
+    """Give up all states after ``good_step``.
+
+    The next start rolls back, in whichever attempt it comes.
+    """
+    rollback = Rollback(
+        cause.value,
+        group.spec.attempt,
+        group.generation.number,
+        max(good_step, _first_step(group)),
+        bad_step,
+    )
     group = keep_good_checkpoint(group, rollback.good_step)
     if (
         cause is not FailureCause.NON_FINITE or (group.verification.differing_step or 0) > good_step
     ):  # else a wrong resume may have caused the NaN
         group = group.with_verification(differing_step=None)
-    return group.with_protection(rollbacks=(*group.protection.rollbacks, rollback)[-KEPT_ROLLBACKS:])
+    return group.with_protection(
+        rollbacks=(*group.protection.rollbacks, rollback)[-KEPT_ROLLBACKS:]
+    )
 
 
 def keep_good_checkpoint(group: Group, good_step: int) -> Group:
-    """Make retention keep the newest checkpoint up to ``good_step``. It does so for the job's first alarm and its two newest."""
+    """Make retention keep the newest checkpoint up to ``good_step``.
+
+    It does so for the job's first alarm and its two newest.
+    """
     steps = tuple(dict.fromkeys((*group.protection.good_steps, good_step)))
     return group.with_protection(good_steps=steps[:1] + steps[1:][-2:])
 
 
 def drop_abandoned(group: Group, catalog: tuple[CatalogEntry, ...]) -> list[CatalogEntry]:
-    """Return the checkpoints that a start may use. They hold NaN on purpose if all do, or if it has caused no rollback."""
+    """Return the checkpoints that a start may use.
+
+    They hold NaN on purpose if all do, or if it has caused no rollback.
+    """
     wanted = [c for c in catalog if not group.has_abandoned(c)]
-    is_after_nan = group.is_rolling_back and group.protection.rollbacks[-1].cause == FailureCause.NON_FINITE
+    is_after_nan = (
+        group.is_rolling_back and group.protection.rollbacks[-1].cause == FailureCause.NON_FINITE
+    )
     if is_after_nan and any(c.problem is None and not c.ruined for c in wanted):
         return [c for c in wanted if not c.ruined]
     return wanted
@@ -106,20 +154,37 @@ def begin_repeat(group: Group, restore: RestoreOrder, now: float) -> Group:
         return group
     text = f"going back to the checkpoint of step {restore.reached_step}"
     if restore.reached_step <= _first_step(group):
-        text = f"the job has written no good checkpoint, so it goes back to its start at step {restore.step} and repeats all its steps"
-    group = _amend(group, good_step=restore.reached_step).with_event(now, EventReason.RESTORING, text)
-    failures = tuple(replace(f, step=None) if (f.step or 0) > restore.reached_step else f for f in group.history.failures)
+        text = (
+            "the job has written no good checkpoint, so it goes back to its start at step "
+            f"{restore.step} and repeats all its steps"
+        )
+    group = _amend(group, good_step=restore.reached_step).with_event(
+        now, EventReason.RESTORING, text
+    )
+    failures = tuple(
+        replace(f, step=None) if (f.step or 0) > restore.reached_step else f
+        for f in group.history.failures
+    )
     group = group.with_progress(best_step=restore.reached_step or None)
     return group.with_history(failures=failures)
 
 
 def finish_rollback(group: Group) -> Group:
-    """Trust the nodes' memory again once all ranks train from the good state. Their agents have removed the newer snapshots."""
-    if not group.is_rolling_back or not group.is_stepping or group.generation.number <= group.protection.rollbacks[-1].generation:
+    """Trust the nodes' memory again once all ranks train from the good state.
+
+    Their agents have removed the newer snapshots.
+    """
+    if (
+        not group.is_rolling_back
+        or not group.is_stepping
+        or group.generation.number <= group.protection.rollbacks[-1].generation
+    ):
         return group
     return _amend(group, good_step=group.protection.rollbacks[-1].good_step, is_done=True)
 
 
 def _amend(group: Group, good_step: int, is_done: bool = False) -> Group:
     *earlier, newest = group.protection.rollbacks
-    return group.with_protection(rollbacks=(*earlier, replace(newest, good_step=good_step, is_done=is_done)))
+    return group.with_protection(
+        rollbacks=(*earlier, replace(newest, good_step=good_step, is_done=is_done))
+    )

@@ -1,7 +1,8 @@
-"""PURE: makes the restart after an error of the script a fair test. It waits out a short outage, and runs the failed code again.
+"""PURE: makes the restart after an error of the script a fair test.
 
-That code may follow ``run.step``, as an evaluation does. Only a start from before that step is sure to reach it.
-A crash or hang may come from the node. So it gets one cheap test. If it returns there, the job goes on with a warning.
+It waits out a short outage, and runs the failed code again. That code may follow ``run.step``, as
+an evaluation does. Only a start from before that step is sure to reach it. A crash or hang may come
+from the node. So it gets one cheap test. If it returns there, the job goes on with a warning.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ ERRORS = (FailureCause.EXCEPTION, FailureCause.EXIT_CODE)
 CRASHES = (*ERRORS, FailureCause.SIGNAL, FailureCause.HANG)  # a node or the script may cause these
 CRASH_CLASSES = (FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN)
 SKIPPED = (
-    "The script failed after step {step}, and its restart may have skipped the code that failed, such as an evaluation or a save. "
+    "The script failed after step {step}, and its restart may have skipped the code that "
+    "failed, such as an evaluation or a save. "
     "See `keepstep incidents {job}`, and check the results"
 )
 
@@ -37,7 +39,11 @@ def choose_pause(group: Group, blamed: RankReport, now: float) -> int:
     own_steps = step - (group.spec.origin.step if group.spec.origin else 0)
     # Steps also cover earlier attempts.
     trained_s = max(now - (group.started_at or now), own_steps * (blamed.step_seconds or 0.0))
-    since_errors = [now - f.at for f in group.history.failures if f.kind == FailureClass.USER and (not step or f.step != step)]
+    since_errors = [
+        now - f.at
+        for f in group.history.failures
+        if f.kind == FailureClass.USER and (not step or f.step != step)
+    ]
     return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *since_errors])))
 
 
@@ -64,47 +70,101 @@ def is_crash_untested(group: Group, step: int) -> bool:
     """Return whether the next start should run ``step`` again, to see if a crash returns."""
     later = takewhile(lambda f: f.rerun_step != step, reversed(group.history.failures))
     keeps_failing = sum(map(is_crash, later)) >= MAX_FAILED_RERUNS
-    return _count_crashes(group, step) == 1 and not keeps_failing and not _has_abandoned_repeat(group, step)
+    return (
+        _count_crashes(group, step) == 1
+        and not keeps_failing
+        and not _has_abandoned_repeat(group, step)
+    )
 
 
 def _has_abandoned_repeat(group: Group, step: int) -> bool:
     """``abandon_repeat`` costs no budget, so it must not loop."""
     was_repeating = group.restore is not None and group.restore.newest_step == step
-    has_new_incident = group.recovery is not None and group.recovery.incident.generation == group.generation.number
+    has_new_incident = (
+        group.recovery is not None and group.recovery.incident.generation == group.generation.number
+    )
     return was_repeating and not has_new_incident
 
 
-def choose_rerun_base(group: Group, newest_step: int, headers: Collection[SketchHeader]) -> int | None:
-    """Return the older step from which the failed code runs again, if ``newest_step`` could skip it.
+def choose_rerun_base(
+    group: Group, newest_step: int, headers: Collection[SketchHeader]
+) -> int | None:
+    """Return the older step from which the failed code runs again, if ``newest_step`` could skip
+    it.
 
-    ``headers``: the sketches of the older states that can be restored. Only an error that the job has had before is worth a long way."""
-    errors = {f.signature for f in group.history.failures if f.rerun_step == newest_step and f.kind not in CRASH_CLASSES}
+    ``headers``: the sketches of the older states that can be restored. Only an error that the job
+    has had before is worth a long way.
+    """
+    errors = {
+        f.signature
+        for f in group.history.failures
+        if f.rerun_step == newest_step and f.kind not in CRASH_CLASSES
+    }
     if not errors and is_crash_untested(group, newest_step):
-        return max((header.base_step for header in headers if newest_step - header.base_step <= MAX_CRASH_RERUN_STEPS), default=None)
+        return max(
+            (
+                header.base_step
+                for header in headers
+                if newest_step - header.base_step <= MAX_CRASH_RERUN_STEPS
+            ),
+            default=None,
+        )
     if not errors or _has_abandoned_repeat(group, newest_step):
         return None
-    has_returned = any(f.signature in errors and f.rerun_step != newest_step for f in group.history.failures)
-    return max((header.base_step for header in headers if has_returned or is_worth_repeating(header, newest_step)), default=None)
+    has_returned = any(
+        f.signature in errors and f.rerun_step != newest_step for f in group.history.failures
+    )
+    return max(
+        (
+            header.base_step
+            for header in headers
+            if has_returned or is_worth_repeating(header, newest_step)
+        ),
+        default=None,
+    )
 
 
 def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group:
-    """Close the errors that all ranks have come past. Warn about those whose code may not have run again."""
+    """Close the errors that all ranks have come past.
+
+    Warn about those whose code may not have run again.
+    """
     for step in sorted({f.rerun_step for f in group.history.failures if f.rerun_step is not None}):
-        if not has_finished and sum((rank.step or 0) > step for rank in group.ranks) < group.spec.world_size:
+        if (
+            not has_finished
+            and sum((rank.step or 0) > step for rank in group.ranks) < group.spec.world_size
+        ):
             continue
         if all(_has_repeated(group, rank, step) for rank in group.ranks):
             group = revoke_skip(group, step)  # unused, so the next such crash gets it
         elif not all(f.may_skip for f in group.history.failures if f.rerun_step == step):
-            failed = group.history.incidents[-1].generation if group.history.incidents else group.generation.number - 1
-            group = group.with_event(now, EventReason.WORK_SKIPPED, SKIPPED.format(step=step, job=group.spec.job_id), generation=failed)
+            failed = (
+                group.history.incidents[-1].generation
+                if group.history.incidents
+                else group.generation.number - 1
+            )
+            group = group.with_event(
+                now,
+                EventReason.WORK_SKIPPED,
+                SKIPPED.format(step=step, job=group.spec.job_id),
+                generation=failed,
+            )
         group = group.with_history(
-            failures=tuple(replace(f, rerun_step=None) if f.rerun_step == step else f for f in group.history.failures)
+            failures=tuple(
+                replace(f, rerun_step=None) if f.rerun_step == step else f
+                for f in group.history.failures
+            )
         )
     return group
 
 
 def revoke_skip(group: Group, step: int) -> Group:
-    return group.with_history(failures=tuple(replace(f, may_skip=False) if f.rerun_step == step else f for f in group.history.failures))
+    return group.with_history(
+        failures=tuple(
+            replace(f, may_skip=False) if f.rerun_step == step else f
+            for f in group.history.failures
+        )
+    )
 
 
 def _has_repeated(group: Group, rank: RankReport, step: int) -> bool:

@@ -1,9 +1,12 @@
-"""PURE: resumes from an older snapshot on purpose, and holds the state from before the restart until the resume has a verdict.
+"""PURE: resumes from an older snapshot on purpose, and holds the state from before the restart
+until the resume has a verdict.
 
-    agents pin the held step -> verdict -> it differs: the step becomes a checkpoint, which unpins it
-                                        -> otherwise: Unpin
+    agents pin the held step -> verdict
+        |-> it differs: the step becomes a checkpoint, which unpins it
+        `-> otherwise: Unpin
 
-Rounds, parity and copies treat the newest step as the restored one, and ranks take no snapshot up to it. So it survives another failure.
+Rounds, parity and copies treat the newest step as the restored one, and ranks take no snapshot up
+to it. So it survives another failure.
 """
 
 from __future__ import annotations
@@ -27,25 +30,40 @@ from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.observation import GroupObservation, list_state_holders
 from workers.policy.snapshots.restore_plan import find_older_states, is_in_all_slots
 
-NO_BASE = f"KeepStep goes back only if a snapshot lies right before an update, at most one step or {MAX_REPEAT_SECONDS:.0f} s earlier"
-INTERRUPTED = "The last restart had already tried to repeat a step, so this one took the newest state"
+NO_BASE = (
+    "KeepStep goes back only if a snapshot lies right before an update, "
+    f"at most one step or {MAX_REPEAT_SECONDS:.0f} s earlier"
+)
+INTERRUPTED = (
+    "The last restart had already tried to repeat a step, so this one took the newest state"
+)
 STILL_HELD = "The nodes still hold the state from before a resume that differed"
 STALE_FILES = (
-    "The ranks went back to step {base} to verify a resume, and ended before step {newest}. The state of step {newest} is not affected. "
-    "Check the files that your script writes in these steps, such as a best model: they may be stale or incomplete"
+    "The ranks went back to step {base} to verify a resume, and ended before step {newest}. "
+    "The state of step {newest} is not affected. "
+    "Check the files that your script writes in these steps, such as a best model: "
+    "they may be stale or incomplete"
 )
 _RANKS_RUN = (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING, CoordinatorState.ENDING)
 
 
-def plan_repeat(group: Group, seen: GroupObservation, newest: RestoreOrder, now: float) -> tuple[Group, RestoreOrder]:
+def plan_repeat(
+    group: Group, seen: GroupObservation, newest: RestoreOrder, now: float
+) -> tuple[Group, RestoreOrder]:
     """Return what to restore and to hold in memory, given the ``newest`` state."""
     group = group.with_verification(obstacle="")
     uses_slots = newest.source in (Source.MEMORY, Source.PEER) and newest.world_size is None
     unsaved = group.step_to_keep
     if unsaved is not None:
-        if uses_slots and (unsaved == newest.step or (unsaved < newest.step and is_in_all_slots(group, seen, unsaved))):
+        if uses_slots and (
+            unsaved == newest.step
+            or (unsaved < newest.step and is_in_all_slots(group, seen, unsaved))
+        ):
             return group.with_verification(obstacle=STILL_HELD), replace(newest, held_step=unsaved)
-        text = f"step {unsaved}, the state from before the resume that differed, left the nodes' memory before it could be saved"
+        text = (
+            f"step {unsaved}, the state from before the resume that differed, "
+            "left the nodes' memory before it could be saved"
+        )
         group = group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
         group = group.with_stored(kept_step=None) if group.stored.kept_step == unsaved else group
     group = group.with_verification(differing_step=None)
@@ -70,24 +88,40 @@ def plan_repeat(group: Group, seen: GroupObservation, newest: RestoreOrder, now:
 
 
 def _list_sketches(group: Group, seen: GroupObservation) -> list[SketchHeader]:
-    headers = (header for agent in list_state_holders(group, seen) if agent.status for header in agent.status.sketches)
+    headers = (
+        header
+        for agent in list_state_holders(group, seen)
+        if agent.status
+        for header in agent.status.sketches
+    )
     return [header for header in headers if header.world_size == group.spec.world_size]
 
 
 def find_wrong_ending(group: Group) -> str:
-    """Return why ranks that all exited with code 0 have not ended with the newest state. Empty if they have."""
+    """Return why ranks that all exited with code 0 have not ended with the newest state.
+
+    Empty if they have.
+    """
     newest = group.restore.newest_step if group.restore else None
     if newest is None or any(rank.has_stepped_down for rank in group.ranks):
         return ""
     step = max(rank.step or 0 for rank in group.ranks)
     if step < newest:
         return f"the script ended before step {newest}"
-    differs = any(resume.verification is Verification.DIFFERS for resume in group.verification.resumes[-1:])
-    return f"the script ended with another result of step {newest}" if differs and step == newest else ""
+    differs = any(
+        resume.verification is Verification.DIFFERS for resume in group.verification.resumes[-1:]
+    )
+    return (
+        f"the script ended with another result of step {newest}"
+        if differs and step == newest
+        else ""
+    )
 
 
 def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
-    """Warn if the decision that led from ``before`` to ``group`` ends a generation in the middle of its repeat."""
+    """Warn if the decision that led from ``before`` to ``group`` ends a generation in the middle of
+    its repeat.
+    """
     restore = before.restore
     if (
         restore is None
@@ -98,7 +132,11 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     ):
         return group
     restored = [
-        rank for rank in group.ranks if rank.generation == before.generation.number and rank.restored_at and not rank.has_stepped_down
+        rank
+        for rank in group.ranks
+        if rank.generation == before.generation.number
+        and rank.restored_at
+        and not rank.has_stepped_down
     ]
     # The others have skipped their loop.
     steps = [rank.step or 0 for rank in restored if rank.first_step_at or rank.exit_code != 0]
@@ -107,11 +145,18 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     if group.stage is CoordinatorState.STOPPING and is_crash_untested(group, restore.newest_step):
         # The next start writes these files again, or warns.
         return revoke_skip(group, restore.newest_step)
-    return group.with_event(now, EventReason.WORK_SKIPPED, STALE_FILES.format(base=restore.step, newest=restore.newest_step))
+    return group.with_event(
+        now,
+        EventReason.WORK_SKIPPED,
+        STALE_FILES.format(base=restore.step, newest=restore.newest_step),
+    )
 
 
 def is_doubtful_repeat(group: Group, step: int) -> bool:
-    """Return whether the snapshots of ``step`` come from a repeat that has not passed. The bypassed checkpoint has the original."""
+    """Return whether the snapshots of ``step`` come from a repeat that has not passed.
+
+    The bypassed checkpoint has the original.
+    """
     return (
         group.stored.bypassed is not None
         and group.stored.bypassed.step == step
@@ -120,23 +165,31 @@ def is_doubtful_repeat(group: Group, step: int) -> bool:
 
 
 def has_hold_cost_checkpoint(group: Group) -> bool:
-    """Return whether the ranks have passed the first periodic checkpoint after the held step, and none was tried since."""
+    """Return whether the ranks have passed the first periodic checkpoint after the held step, and
+    none was tried since.
+    """
     restore = group.restore
     every = group.spec.checkpoint.every_steps
     state = group.checkpointing
     if restore is None or restore.held_step is None or not isinstance(every, int):
         return False
     due = (restore.reached_step // every + 1) * every
-    tried = max(state.asked, state.failed, *((c.generation, c.step) for c in group.stored.checkpoints))
+    tried = max(
+        state.asked, state.failed, *((c.generation, c.step) for c in group.stored.checkpoints)
+    )
     # A pin may be one step late.
-    return tried < (group.generation.number, due) and all((rank.step or 0) > due + 1 for rank in group.ranks)
+    return tried < (group.generation.number, due) and all(
+        (rank.step or 0) > due + 1 for rank in group.ranks
+    )
 
 
 def is_only_held(group: Group, seen: GroupObservation) -> bool:
     """Return whether a rank has pinned the held step, and that is not meant for a checkpoint."""
     held = group.restore.held_step if group.restore else None
     needed = (
-        group.step_to_keep if group.stage is CoordinatorState.ENDING else group.verification.differing_step
+        group.step_to_keep
+        if group.stage is CoordinatorState.ENDING
+        else group.verification.differing_step
     )  # no restore test follows then
     if held is None or held == needed:
         return False

@@ -1,4 +1,6 @@
-"""PURE: the rules for verifying a resume: which step to repeat on purpose, and what the ranks' verdicts add up to."""
+"""PURE: the rules for verifying a resume: which step to repeat on purpose, and what the ranks'
+verdicts add up to.
+"""
 
 from __future__ import annotations
 
@@ -16,35 +18,54 @@ from workers.policy.model.observation import AgentEvent, GroupObservation
 MAX_REPEAT_SECONDS = 10.0  # for several steps. A single step may take any time
 VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not write it
 REMEDY = (
-    "Pass the missing state to run.restore: whatever one step leaves for the next, including a batch that it has fetched ahead. "
+    "Pass the missing state to run.restore: whatever one step leaves for the next, "
+    "including a batch that it has fetched ahead. "
     "If the script is random by itself, set `restart.verification: skip`"
 )
-_BEST_FIRST = (Verification.EXACT, Verification.CLOSE, Verification.UNVERIFIED, Verification.DIFFERS)
+_BEST_FIRST = (
+    Verification.EXACT,
+    Verification.CLOSE,
+    Verification.UNVERIFIED,
+    Verification.DIFFERS,
+)
 
 
 def is_resume_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
-    """Return whether a resume of this job and stage has passed, according to the newest sketches."""
+    """Return whether a resume of this job and stage has passed, according to the newest
+    sketches.
+    """
     # The sketches that say so may be lost with their node.
     if last_clear_verdict(group) is Verification.DIFFERS:
         return False
     newest = max(((header.generation, header.step) for header in headers), default=None)
-    verdicts = {header.last_verification for header in headers if (header.generation, header.step) == newest}
+    verdicts = {
+        header.last_verification for header in headers if (header.generation, header.step) == newest
+    }
     return any(verdicts) and all(verdict.has_passed for verdict in verdicts if verdict)
 
 
 def last_clear_verdict(group: Group) -> Verification | None:
     """Return this attempt's newest verdict, apart from UNVERIFIED."""
     verdicts = (resume.verification for resume in reversed(group.verification.resumes))
-    return next((verdict for verdict in verdicts if verdict not in (None, Verification.UNVERIFIED)), None)
+    return next(
+        (verdict for verdict in verdicts if verdict not in (None, Verification.UNVERIFIED)), None
+    )
 
 
-def choose_repeat_base(group: Group, newest_step: int, headers: Collection[SketchHeader]) -> int | None:
+def choose_repeat_base(
+    group: Group, newest_step: int, headers: Collection[SketchHeader]
+) -> int | None:
     """Return the older step to resume from on purpose, or None to resume from ``newest_step``.
 
     ``headers``: the sketches, of any ranks, of the states that can be restored."""
-    if is_resume_proven(group, headers) or any(header.base_step == newest_step for header in headers):
+    if is_resume_proven(group, headers) or any(
+        header.base_step == newest_step for header in headers
+    ):
         return None
-    return max((header.base_step for header in headers if is_worth_repeating(header, newest_step)), default=None)
+    return max(
+        (header.base_step for header in headers if is_worth_repeating(header, newest_step)),
+        default=None,
+    )
 
 
 def is_worth_repeating(header: SketchHeader, newest_step: int) -> bool:
@@ -54,7 +75,10 @@ def is_worth_repeating(header: SketchHeader, newest_step: int) -> bool:
 
 
 def merge_verdicts(verdicts: Collection[MergedVerdict]) -> MergedVerdict | None:
-    """Return the worst verdict. That of a rank with nothing to compare counts only if no rank has compared."""
+    """Return the worst verdict.
+
+    That of a rank with nothing to compare counts only if no rank has compared.
+    """
 
     def severity(each: MergedVerdict) -> tuple[bool, int]:
         return each.compared > 0, _BEST_FIRST.index(each.worst.verification)
@@ -70,40 +94,72 @@ def find_exemption(group: Group, restore: RestoreOrder) -> str:
     """Return why no rank will compare a step after this restore. Empty if they may."""
     if group.spec.restart.verification == "skip":
         return "The job has `restart.verification: skip`"
-    if restore.source is Source.STORAGE and any(each.good_step == restore.reached_step for each in group.protection.rollbacks):
+    if restore.source is Source.STORAGE and any(
+        each.good_step == restore.reached_step for each in group.protection.rollbacks
+    ):
         return "A rollback has abandoned the steps after this checkpoint, so they may differ"
     if group.spec.trial:
         return "The job is a trial of a study"
     if group.spec.roles:
         return "Ranks with roles train asynchronously, so no step can be repeated"
-    return "KeepStep restored no state, so it has no step to compare" if restore.source is Source.NONE else ""
+    return (
+        "KeepStep restored no state, so it has no step to compare"
+        if restore.source is Source.NONE
+        else ""
+    )
 
 
 def begin_resume(group: Group, restore: RestoreOrder) -> Group:
-    """Record the resume of the generation that is being launched. It replaces one that failed before it had a verdict."""
-    resumes = tuple(resume for resume in group.verification.resumes if resume.verification is not None)
+    """Record the resume of the generation that is being launched.
+
+    It replaces one that failed before it had a verdict.
+    """
+    resumes = tuple(
+        resume for resume in group.verification.resumes if resume.verification is not None
+    )
     if restore.source is not Source.NONE or group.recovery is not None:
         exemption = find_exemption(group, restore)
         steps = restore.reached_step - restore.step
-        resumes += (ResumeResult(group.generation.number, Verification.UNVERIFIED if exemption else None, exemption, steps),)
+        resumes += (
+            ResumeResult(
+                group.generation.number,
+                Verification.UNVERIFIED if exemption else None,
+                exemption,
+                steps,
+            ),
+        )
     return group.with_verification(resumes=resumes[-KEPT_INCIDENTS:])
 
 
 def judge_resume(group: Group, seen: GroupObservation, now: float, is_over: bool = False) -> Group:
-    """Give the newest resume its verdict once that is known. ``is_over``: its generation has ended."""
+    """Give the newest resume its verdict once that is known.
+
+    ``is_over``: its generation has ended.
+    """
     if not group.verification.is_pending:
         return group
     generation = group.verification.resumes[-1].generation
     by_node = (agent.status.verdict for agent in seen.agents if agent.status)
-    merged = merge_verdicts([each for each in by_node if each and each.worst.generation == generation])
-    is_known = merged is not None and (merged.answered >= group.spec.world_size or merged.worst.verification is Verification.DIFFERS)
-    is_awaited = any(map(_lacks_verdict, group.history.incidents)) or group.stage is CoordinatorState.ENDED
+    merged = merge_verdicts(
+        [each for each in by_node if each and each.worst.generation == generation]
+    )
+    is_known = merged is not None and (
+        merged.answered >= group.spec.world_size
+        or merged.worst.verification is Verification.DIFFERS
+    )
+    is_awaited = (
+        any(map(_lacks_verdict, group.history.incidents)) or group.stage is CoordinatorState.ENDED
+    )
     if not (
-        is_known or (is_over and is_awaited) or (group.generation.training and group.ranks and all(map(_is_past_verdict, group.ranks)))
+        is_known
+        or (is_over and is_awaited)
+        or (group.generation.training and group.ranks and all(map(_is_past_verdict, group.ranks)))
     ):
         return group
     if merged is None:
-        return _conclude(group, now, Verification.UNVERIFIED, "The ranks compared no step after this restart")
+        return _conclude(
+            group, now, Verification.UNVERIFIED, "The ranks compared no step after this restart"
+        )
     return _conclude(group, now, merged.worst.verification, _describe(group, merged))
 
 
@@ -121,39 +177,82 @@ def _describe(group: Group, merged: MergedVerdict) -> str:
         return ". ".join(filter(None, (detail, group.verification.obstacle)))
     if world_size > 1 and not merged.worst.verification.has_passed:
         return f"{detail} (on rank {merged.rank})"
-    return detail if merged.compared >= world_size else f"{detail} (on {merged.compared} of {world_size} ranks)"
+    return (
+        detail
+        if merged.compared >= world_size
+        else f"{detail} (on {merged.compared} of {world_size} ranks)"
+    )
 
 
 def _conclude(group: Group, now: float, verification: Verification, detail: str) -> Group:
     *earlier, resume = group.verification.resumes
-    group = group.with_verification(resumes=(*earlier, replace(resume, verification=verification, verification_detail=detail)))
+    group = group.with_verification(
+        resumes=(*earlier, replace(resume, verification=verification, verification_detail=detail))
+    )
     if verification is not Verification.DIFFERS:
-        reason = EventReason.RESUME_VERIFIED if verification.has_passed else EventReason.RESUME_UNVERIFIED
+        reason = (
+            EventReason.RESUME_VERIFIED
+            if verification.has_passed
+            else EventReason.RESUME_UNVERIFIED
+        )
         return group.with_event(now, reason, detail, generation=resume.generation)
     restore = group.restore
-    if restore is not None and (step := restore.reached_step if restore.source is Source.STORAGE else restore.held_step):
-        group = group.with_stored(kept_step=group.stored.kept_step or step).with_verification(differing_step=restore.held_step)
-        which = "the restart" if group.stored.kept_step == restore.reached_step else "the first such restart"
-        detail += f". KeepStep keeps the state from before {which} as the checkpoint of step {group.stored.kept_step}"
-    return group.with_event(now, EventReason.RESUME_DIFFERS, f"{detail}. {REMEDY}", generation=resume.generation)
+    if restore is not None and (
+        step := restore.reached_step if restore.source is Source.STORAGE else restore.held_step
+    ):
+        group = group.with_stored(kept_step=group.stored.kept_step or step).with_verification(
+            differing_step=restore.held_step
+        )
+        which = (
+            "the restart"
+            if group.stored.kept_step == restore.reached_step
+            else "the first such restart"
+        )
+        detail += (
+            f". KeepStep keeps the state from before {which} as the checkpoint of step "
+            f"{group.stored.kept_step}"
+        )
+    return group.with_event(
+        now, EventReason.RESUME_DIFFERS, f"{detail}. {REMEDY}", generation=resume.generation
+    )
 
 
 def is_needless_jump(group: Group, note: AgentEvent) -> bool:
-    """Return whether a note guesses from the curve about a resume for which a repeated step has the answer."""
-    answered = (resume for resume in group.verification.resumes if resume.verification not in (None, Verification.UNVERIFIED))
-    return note.reason == EventReason.CURVE_JUMPED and any(note.generation == resume.generation - 1 for resume in answered)
+    """Return whether a note guesses from the curve about a resume for which a repeated step has the
+    answer.
+    """
+    answered = (
+        resume
+        for resume in group.verification.resumes
+        if resume.verification not in (None, Verification.UNVERIFIED)
+    )
+    return note.reason == EventReason.CURVE_JUMPED and any(
+        note.generation == resume.generation - 1 for resume in answered
+    )
 
 
 def complete_incidents(group: Group) -> Group:
     """Copy the newest resume's verdict into the incidents that it has closed."""
-    if not group.verification.resumes or group.verification.is_pending or not any(map(_lacks_verdict, group.history.incidents)):
+    if (
+        not group.verification.resumes
+        or group.verification.is_pending
+        or not any(map(_lacks_verdict, group.history.incidents))
+    ):
         return group
     resume = group.verification.resumes[-1]
 
     def completed(incident: Incident) -> Incident:
-        return replace(incident, verification=resume.verification, verification_detail=resume.verification_detail)
+        return replace(
+            incident,
+            verification=resume.verification,
+            verification_detail=resume.verification_detail,
+        )
 
-    return group.with_history(incidents=tuple(completed(each) if _lacks_verdict(each) else each for each in group.history.incidents))
+    return group.with_history(
+        incidents=tuple(
+            completed(each) if _lacks_verdict(each) else each for each in group.history.incidents
+        )
+    )
 
 
 def _lacks_verdict(incident: Incident) -> bool:

@@ -1,8 +1,11 @@
-"""PURE: keeps track of the nodes of a group, and chooses its lineup: the nodes that train, in the order of their ranks.
+"""PURE: keeps track of the nodes of a group, and chooses its lineup: the nodes that train, in the
+order of their ranks.
 
-    granted by the server -> spare -> lineup -> leaving (hands over its state) -> retired -> released
+    granted by the server -> spare -> active -> leaving (hands over its state)
+    -> retired -> released
 
-A node only moves to the right. If the same machine is granted again, it gets a new index and starts with empty memory.
+A node only moves to the right. If the same machine is granted again, it gets a new index and starts
+with empty memory.
 """
 
 from __future__ import annotations
@@ -25,24 +28,43 @@ ActiveNodes = tuple[NodePlace, ...]
 
 
 def update_membership(group: Group, seen: GroupObservation, now: float) -> Group:
-    """Accept granted nodes as spares, record which nodes must go, and retire spares that are unfit or not needed."""
+    """Accept granted nodes as spares, record which nodes must go, and retire spares that are unfit
+    or not needed.
+    """
     membership = group.membership
     if seen.grant is not None:
         for place in group.spec.nodes:
             if place.index in seen.grant.draining and place.index not in membership.draining:
-                text = f"node {place.label} is being drained, so the job will leave it. `keepstep node get {place.label}` says why"
-                text = text if seen.grant.vacate is None else f"the job will leave node {place.label}, because {seen.grant.vacate.why}"
+                text = (
+                    f"node {place.label} is being drained, so the job will leave it. "
+                    f"`keepstep node get {place.label}` says why"
+                )
+                text = (
+                    text
+                    if seen.grant.vacate is None
+                    else f"the job will leave node {place.label}, because {seen.grant.vacate.why}"
+                )
                 group = group.with_event(now, EventReason.NODES_CHANGING, text)
         if seen.grant.vacate != membership.vacate:
             membership = replace(membership, vacate=seen.grant.vacate, refusal="")
-        new = tuple(SpareNode(place, now) for place in seen.grant.nodes if place.index >= membership.next_index)
+        new = tuple(
+            SpareNode(place, now)
+            for place in seen.grant.nodes
+            if place.index >= membership.next_index
+        )
         next_index = max([membership.next_index, *(spare.place.index + 1 for spare in new)])
         membership = replace(
-            membership, spares=membership.spares + new, next_index=next_index, draining=seen.grant.draining, sick=seen.grant.sick
+            membership,
+            spares=membership.spares + new,
+            next_index=next_index,
+            draining=seen.grant.draining,
+            sick=seen.grant.sick,
         )
         membership = replace(membership, unwanted=seen.grant.unwanted)
     lost = frozenset(find_lost_nodes(group, seen, now))
-    short = any(place.index in lost or place.index in membership.draining for place in group.spec.nodes)
+    short = any(
+        place.index in lost or place.index in membership.draining for place in group.spec.nodes
+    )
     membership = replace(
         membership,
         lost=lost,
@@ -53,11 +75,17 @@ def update_membership(group: Group, seen: GroupObservation, now: float) -> Group
     group = group if membership == group.membership else replace(group, membership=membership)
     agents = {agent.index: agent for agent in seen.others}
     recalled = seen.grant.recalled & _find_idle_spares(group) if seen.grant else frozenset()
-    return _retire_spares(_retire_gone(group, agents, now), agents, recalled, now) if membership.spares or membership.leaving else group
+    return (
+        _retire_spares(_retire_gone(group, agents, now), agents, recalled, now)
+        if membership.spares or membership.leaving
+        else group
+    )
 
 
 def _still_shunned(membership: GroupMembership, now: float) -> dict[str, float]:
-    asks_since = max([membership.short_since or now, *(until - SHUN_S for until in membership.shunned.values())])
+    asks_since = max(
+        [membership.short_since or now, *(until - SHUN_S for until in membership.shunned.values())]
+    )
     if membership.lost and not membership.spares and now - asks_since > SHORT_SHUN_S:
         return {}
     return {node: until for node, until in membership.shunned.items() if until > now}
@@ -70,32 +98,51 @@ def _retire_gone(group: Group, agents: Mapping[int, AgentObservation], now: floa
     if _can_await_holder(group):
         gone = tuple(place for place in gone if agents[place.index].node_lost)
     return group.with_membership(
-        leaving=tuple(place for place in membership.leaving if place not in gone), retired=membership.retired + gone
+        leaving=tuple(place for place in membership.leaving if place not in gone),
+        retired=membership.retired + gone,
     )
 
 
 def _can_await_holder(group: Group) -> bool:
     """Return whether a silent holder delays nothing, because the job has no node to train on."""
     membership = group.membership
-    is_ending = group.end is not None or group.result.outcome is not None or membership.should_vacate
-    has_no_node = bool(membership.lost) and all(spare.warming_since is not None for spare in membership.spares)
+    is_ending = (
+        group.end is not None or group.result.outcome is not None or membership.should_vacate
+    )
+    has_no_node = bool(membership.lost) and all(
+        spare.warming_since is not None for spare in membership.spares
+    )
     return (
-        group.depends_on_holder and has_no_node and group.stage in (CoordinatorState.REPLACING, CoordinatorState.SAVING) and not is_ending
+        group.depends_on_holder
+        and has_no_node
+        and group.stage in (CoordinatorState.REPLACING, CoordinatorState.SAVING)
+        and not is_ending
     )
 
 
-def _retire_spares(group: Group, agents: Mapping[int, AgentObservation], recalled: frozenset[int], now: float) -> Group:
+def _retire_spares(
+    group: Group, agents: Mapping[int, AgentObservation], recalled: frozenset[int], now: float
+) -> Group:
     ready = {index for index, agent in agents.items() if _is_ready(agent)}
-    spares = tuple(SpareNode(s.place, None if s.place.index in ready else s.warming_since or now) for s in group.membership.spares)
+    spares = tuple(
+        SpareNode(s.place, None if s.place.index in ready else s.warming_since or now)
+        for s in group.membership.spares
+    )
     group = group.with_membership(spares=spares)
     for spare in reversed(spares):
         place = spare.place
-        problem = _problem(group, spare, agents.get(place.index, AgentObservation(place.index, None)), now)
+        problem = _problem(
+            group, spare, agents.get(place.index, AgentObservation(place.index, None)), now
+        )
         if problem is not None:
             text = f"node {place.label} cannot stand in: {problem}. The job asks for another one"
             group = shun_node(group, place, now).with_event(now, EventReason.NODES_CHANGING, text)
         elif place.index in recalled:
-            group = group.with_event(now, EventReason.NODES_CHANGING, f"spare node {place.label} was cordoned, or another job needs it")
+            group = group.with_event(
+                now,
+                EventReason.NODES_CHANGING,
+                f"spare node {place.label} was cordoned, or another job needs it",
+            )
         if (
             problem is not None
             or place.index in group.membership.draining | recalled
@@ -111,9 +158,14 @@ def _problem(group: Group, spare: SpareNode, agent: AgentObservation, now: float
     start_s = group.spec.timeouts.start_s
     if agent.status is not None and agent.status.problem:
         # The former ends the job.
-        return None if agent.status.input_changed and group.membership.lost else agent.status.problem
+        return (
+            None if agent.status.input_changed and group.membership.lost else agent.status.problem
+        )
     if spare.warming_since is not None and now - spare.warming_since > group.spec.ready_s:
-        return f"it was not ready within timeouts.start_s = {start_s:g} s" + " and timeouts.prepare_s" * group.spec.prepares
+        return (
+            f"it was not ready within timeouts.start_s = {start_s:g} s"
+            + " and timeouts.prepare_s" * group.spec.prepares
+        )
     starting = agent.status is None and not agent.node_lost
     return None if starting else _why_gone(agent, now)
 
@@ -126,7 +178,12 @@ def _why_gone(agent: AgentObservation, now: float) -> str | None:
 
 
 def _is_ready(agent: AgentObservation) -> bool:
-    return agent.status is not None and agent.status.ready and agent.missing_since is None and not (agent.died or agent.node_lost)
+    return (
+        agent.status is not None
+        and agent.status.ready
+        and agent.missing_since is None
+        and not (agent.died or agent.node_lost)
+    )
 
 
 def shun_node(group: Group, place: NodePlace, now: float) -> Group:
@@ -139,7 +196,8 @@ def build_node_report(group: Group) -> NodeReport:
     lacking = _count_missing_nodes(group)
     ending = group.end is not None or group.result.outcome is not None or membership.should_vacate
     return NodeReport(
-        held=frozenset(place.index for place in (*group.members, *membership.retired)) - membership.copy.indexes,
+        held=frozenset(place.index for place in (*group.members, *membership.retired))
+        - membership.copy.indexes,
         next_index=membership.next_index,
         draining=membership.draining,
         sick=membership.sick,
@@ -147,7 +205,8 @@ def build_node_report(group: Group) -> NodeReport:
         missing=0 if ending else max(0, lacking),
         wanted=0 if ending else max(0, lacking + _wanted_spares(group)),
         shunned=frozenset(membership.shunned),
-        gone=membership.lost | ({place.index for place in membership.retired} - membership.copy.indexes),
+        gone=membership.lost
+        | ({place.index for place in membership.retired} - membership.copy.indexes),
         vacate=membership.vacate,
         refusal=membership.refusal,
         unwanted=membership.unwanted,
@@ -155,40 +214,63 @@ def build_node_report(group: Group) -> NodeReport:
         copy_holder=membership.copy.granted,
         copy_bytes=membership.copy.wanted_bytes,
         failed_holders=frozenset(membership.copy.failed),
-        last_state_on=membership.copy.holder.node_id if membership.copy.holder and membership.needs_copy else None,
+        last_state_on=membership.copy.holder.node_id
+        if membership.copy.holder and membership.needs_copy
+        else None,
     )
 
 
 def list_allowed_sizes(group: Group) -> list[int]:
     """Return the numbers of nodes with which the job can train, largest first."""
     resources = group.spec.resources
-    fewest = (resources.min_nodes or resources.nodes) if group.membership.elastic else resources.nodes
-    return [size for size in range(resources.nodes, fewest - 1, -1) if size not in group.membership.failed_sizes]
+    fewest = (
+        (resources.min_nodes or resources.nodes) if group.membership.elastic else resources.nodes
+    )
+    return [
+        size
+        for size in range(resources.nodes, fewest - 1, -1)
+        if size not in group.membership.failed_sizes
+    ]
 
 
 def _count_missing_nodes(group: Group) -> int:
-    """Return how many nodes a full lineup lacks, counting spares. Negative: spares are left over."""
+    """Return how many nodes a full lineup lacks, counting spares.
+
+    Negative: spares are left over.
+    """
     membership = group.membership
-    staying = [place for place in group.spec.nodes if place.index not in membership.lost and place.index not in membership.draining]
+    staying = [
+        place
+        for place in group.spec.nodes
+        if place.index not in membership.lost and place.index not in membership.draining
+    ]
     return list_allowed_sizes(group)[0] - len(staying) - len(membership.spares)
 
 
 def _wanted_spares(group: Group) -> int:
     membership = group.membership
-    needs_successor = membership.unwanted in group.spec.positions and membership.unwanted not in membership.lost | membership.draining
+    needs_successor = (
+        membership.unwanted in group.spec.positions
+        and membership.unwanted not in membership.lost | membership.draining
+    )
     return max(group.spec.resources.spare_nodes, int(needs_successor))
 
 
 def _find_idle_spares(group: Group) -> frozenset[int]:
     """Return the newest spares, as many as are left over."""
-    return frozenset(spare.place.index for spare in group.membership.spares[::-1][: max(0, -_count_missing_nodes(group))])
+    return frozenset(
+        spare.place.index
+        for spare in group.membership.spares[::-1][: max(0, -_count_missing_nodes(group))]
+    )
 
 
 def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
     """Return the nodes that should train now. None: wait, because the current ones cannot train.
 
-    A full lineup is used at once. A smaller one must wait for ``timeouts.shrink_s`` and for spares that are warming up, because each
-    change restarts all ranks. Draining nodes stay as long as the job cannot do without them."""
+    A full lineup is used at once. A smaller one must wait for ``timeouts.shrink_s`` and for spares
+    that are warming up, because each change restarts all ranks. Draining nodes stay as long as the
+    job cannot do without them.
+    """
     membership, current, allowed = group.membership, group.spec.nodes, list_allowed_sizes(group)
     present = [place for place in current if place.index not in membership.lost]
     blamed = group.recovery.incident.blamed_node if group.recovery else None
@@ -201,7 +283,11 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
     healthy = staying + sorted(ready, key=lambda place: on_machine[place.name])
     healthy.sort(key=lambda place: place.index == membership.unwanted)
     warming = len(ready) < len(membership.spares)
-    waited = membership.short_since is None or membership.vacate is not None or now - membership.short_since >= group.spec.timeouts.shrink_s
+    waited = (
+        membership.short_since is None
+        or membership.vacate is not None
+        or now - membership.short_since >= group.spec.timeouts.shrink_s
+    )
     if len(healthy) < allowed[0] and (warming or not waited):
         allowed = [size for size in allowed if size == len(current)]
         if allowed and not membership.lost:
@@ -213,7 +299,9 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
 
 
 def _arrange(current: ActiveNodes, chosen: list[NodePlace]) -> ActiveNodes:
-    """Put newcomers in the places of the nodes that go, so that the others keep their ranks and snapshots."""
+    """Put newcomers in the places of the nodes that go, so that the others keep their ranks and
+    snapshots.
+    """
     old = set(current)
     new = set(chosen)
     newcomers = (place for place in chosen if place not in old)

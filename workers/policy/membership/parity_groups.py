@@ -1,6 +1,7 @@
 """PURE: divides a lineup into the groups within which parity protects the ranks' own state.
 
-A group of k nodes survives the loss of one, and needs 2 + 2 / (k - 1) times a node's state in shared memory.
+A group of k nodes survives the loss of one, and needs 2 + 2 / (k - 1) times a node's state in
+shared memory.
 """
 
 from __future__ import annotations
@@ -16,28 +17,43 @@ SIZE = 4  # a larger group needs less memory, but is more likely to lose two nod
 
 
 def form_parity_groups(racks: Sequence[str], names: Sequence[str] = ()) -> list[list[int]]:
-    """Return the positions in the lineup of each group's nodes. ``racks``, ``names``: of each node, or "".
+    """Return the positions in the lineup of each group's nodes.
 
-    We deal the nodes out rack by rack, so two nodes of a rack meet only if it has more nodes than there are groups. Two nodes of a
-    machine meet only if it has more than half of all nodes."""
+    ``racks``, ``names``: of each node, or "". We deal the nodes out rack by rack, so two nodes of a
+    rack meet only if it has more nodes than there are groups. Two nodes of a machine meet only if
+    it has more than half of all nodes.
+    """
     # Five nodes would leave a group of two.
     count = 1 if len(racks) == SIZE + 1 else -(-len(racks) // SIZE)
     machines = group_by_machine(names or [""] * len(racks))
     if not is_concentrated(names):
         count = max([count, *map(len, machines)])
-    by_rack = [position for machine in sorted(machines, key=lambda machine: racks[machine[0]]) for position in machine]
+    by_rack = [
+        position
+        for machine in sorted(machines, key=lambda machine: racks[machine[0]])
+        for position in machine
+    ]
     return [sorted(by_rack[first::count]) for first in range(count)]
 
 
-def covered_members(spec: GroupSpec, ports: Sequence[PeerAddress]) -> list[tuple[ParityMember, ...]]:
-    """Return for each node of the lineup the others of its group. It covers stripe 0 of the first, stripe 1 of the second, and so on.
+def covered_members(
+    spec: GroupSpec, ports: Sequence[PeerAddress]
+) -> list[tuple[ParityMember, ...]]:
+    """Return for each node of the lineup the others of its group.
 
-    ``ports``: those of the lineup."""
+    It covers stripe 0 of the first, stripe 1 of the second, and so on.
+
+    ``ports``: those of the lineup.
+    """
     covered: list[tuple[ParityMember, ...]] = [()] * len(spec.nodes)
     ranks = range(spec.world_size)
     each = spec.resources.processes_per_node
-    for group in form_parity_groups([place.rack for place in spec.nodes], [place.name for place in spec.nodes]):
-        members = [ParityMember(ports[at], tuple(ranks[at * each : (at + 1) * each])) for at in group]
+    for group in form_parity_groups(
+        [place.rack for place in spec.nodes], [place.name for place in spec.nodes]
+    ):
+        members = [
+            ParityMember(ports[at], tuple(ranks[at * each : (at + 1) * each])) for at in group
+        ]
         for turn, at in enumerate(group):
             covered[at] = (*members[turn + 1 :], *members[:turn])
     return covered

@@ -5,7 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from keepstep.protocol.peer_address import PeerAddress
-from workers.contract.agent_messages import AgentStatus, GenerationId, OutputsResult, RestoreOrder, SnapshotLineage
+from workers.contract.agent_messages import (
+    AgentStatus,
+    GenerationId,
+    OutputsResult,
+    RestoreOrder,
+    SnapshotLineage,
+)
 from workers.contract.messages import NodePlace
 from workers.contract.orders import AgentOrder
 from workers.policy.model.checkpoint_actions import CheckpointOrder, CheckpointTask
@@ -27,7 +33,9 @@ class TerminateRanks(AgentOrder[AgentStatus]):
 
 @dataclass(frozen=True)
 class RestartRank(AgentOrder[AgentStatus]):
-    """Kill and replace the process of a serving rank, if the rank has restarted exactly ``restarts`` times in ``generation``."""
+    """Kill and replace the process of a serving rank, if the rank has restarted exactly
+    ``restarts`` times in ``generation``.
+    """
 
     generation: int
     rank: int
@@ -44,7 +52,10 @@ class PauseRanks(AgentOrder[None]):
 
 @dataclass(frozen=True)
 class ChangeActiveNodes:
-    """Make agents adopt a new lineup. They keep snapshots that no longer belong to their ranks as copies."""
+    """Make agents adopt a new lineup.
+
+    They keep snapshots that no longer belong to their ranks as copies.
+    """
 
     lineup: tuple[int, ...]
 
@@ -65,7 +76,10 @@ class TakeStacks(AgentOrder[AgentStatus]):
 
 @dataclass(frozen=True)
 class LaunchGeneration:
-    """Fork the ranks of ``generation``. ``await_step``: the first step that no earlier generation finished."""
+    """Fork the ranks of ``generation``.
+
+    ``await_step``: the first step that no earlier generation finished.
+    """
 
     generation: int
     restore: RestoreOrder
@@ -94,7 +108,9 @@ class UnstageCheckpoints(AgentOrder[AgentStatus]):
 
 @dataclass(frozen=True)
 class DropSnapshots(AgentOrder[AgentStatus]):
-    """On nodes with the lineage of ``stale``, remove the steps that ``successor`` has not restored; None: all."""
+    """On nodes with the lineage of ``stale``, remove the steps that ``successor`` has not restored;
+    None: all.
+    """
 
     stale: GenerationId
     successor: SnapshotLineage | None
@@ -116,7 +132,11 @@ class AllowRestore(AgentOrder[AgentStatus]):
 
 @dataclass(frozen=True)
 class SendCopies(AgentOrder[AgentStatus]):
-    """Send the newest snapshots to the copy holder at ``to`` from now on, also in later generations. None: stop."""
+    """Send the newest snapshots to the copy holder at ``to`` from now on, also in later
+    generations.
+
+    None: stop.
+    """
 
     to: PeerAddress | None
 
@@ -130,5 +150,21 @@ class StoreOutputs(AgentOrder[OutputsResult]):
 
 
 RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | LaunchGeneration
-StateAction = ReadCatalog | StageCheckpoint | UnstageCheckpoints | DropSnapshots | FetchState | AllowRestore | SendCopies
-CoordinatorAction = RankAction | StateAction | ChangeActiveNodes | ReleaseNode | StoreOutputs | CheckpointOrder | CheckpointTask
+StateAction = (
+    ReadCatalog
+    | StageCheckpoint
+    | UnstageCheckpoints
+    | DropSnapshots
+    | FetchState
+    | AllowRestore
+    | SendCopies
+)
+CoordinatorAction = (
+    RankAction
+    | StateAction
+    | ChangeActiveNodes
+    | ReleaseNode
+    | StoreOutputs
+    | CheckpointOrder
+    | CheckpointTask
+)

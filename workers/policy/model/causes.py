@@ -1,4 +1,7 @@
-"""The causes that a coordinator gives to failures. Their values are stored, and appear in the API."""
+"""The causes that a coordinator gives to failures.
+
+Their values are stored, and appear in the API.
+"""
 
 from __future__ import annotations
 

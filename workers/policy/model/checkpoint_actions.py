@@ -1,7 +1,9 @@
-"""PURE: checkpoint actions of a coordinator, and their results. ``checkpointing`` decides their sequence.
+"""PURE: checkpoint actions of a coordinator, and their results.
 
-``UnpinSnapshots`` is repeated until the pins are gone. ``RequestCheckpoint`` is sent once; if it is lost, a later step is requested. Tasks
-take longer: each runs once and ends with one result.
+``checkpointing`` decides their sequence.
+
+``UnpinSnapshots`` is repeated until the pins are gone. ``RequestCheckpoint`` is sent once; if it is
+lost, a later step is requested. Tasks take longer: each runs once and ends with one result.
 """
 
 from __future__ import annotations
@@ -44,7 +46,10 @@ class NameDifference:
 
 @dataclass(frozen=True)
 class SaveCheckpoint:
-    """Task: write the snapshots of ``step`` to storage and commit them. ``last``: the ranks have ended; ``absent``: nodes to skip."""
+    """Task: write the snapshots of ``step`` to storage and commit them.
+
+    ``last``: the ranks have ended; ``absent``: nodes to skip.
+    """
 
     generation: int
     step: int
@@ -64,7 +69,10 @@ class TryRestore:
 
 @dataclass(frozen=True)
 class VerifyCheckpoint:
-    """Task: let the nodes verify all bytes of a checkpoint, then list all in storage. ``drilled``: a drill damaged it."""
+    """Task: let the nodes verify all bytes of a checkpoint, then list all in storage.
+
+    ``drilled``: a drill damaged it.
+    """
 
     url: str
     drilled: bool = False
@@ -83,8 +91,10 @@ CheckpointTask = SaveCheckpoint | TryRestore | VerifyCheckpoint | PruneCheckpoin
 
 @dataclass(frozen=True)
 class TaskFailed:
-    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: or froze, so another try may work;
-    ``unusable``: a snapshot of this step is damaged or gone, so only another step can be saved."""
+    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: or
+    froze, so another try may work; ``unusable``: a snapshot of this step is damaged or gone, so
+    only another step can be saved.
+    """
 
     task: CheckpointTask
     problem: str
@@ -97,7 +107,9 @@ class TaskFailed:
 
 @dataclass(frozen=True)
 class CheckpointSaved:
-    """``late``: storage committed it after a timeout that was already reported as ``TaskFailed``."""
+    """``late``: storage committed it after a timeout that was already reported as
+    ``TaskFailed``.
+    """
 
     record: CheckpointRecord
     late: bool = False
@@ -113,7 +125,9 @@ class RestoreTried:
 
 @dataclass(frozen=True)
 class CheckpointVerified:
-    """``damage``: None if the checkpoint is intact; then ``found`` lists all in storage, newest first."""
+    """``damage``: None if the checkpoint is intact; then ``found`` lists all in storage, newest
+    first.
+    """
 
     task: VerifyCheckpoint
     damage: str | None
@@ -135,7 +149,14 @@ class DifferenceNamed:
     arrays: str  # see ``replicas.name_arrays``
 
 
-TaskResult = CheckpointSaved | DifferenceNamed | RestoreTried | CheckpointVerified | CheckpointsPruned | TaskFailed
+TaskResult = (
+    CheckpointSaved
+    | DifferenceNamed
+    | RestoreTried
+    | CheckpointVerified
+    | CheckpointsPruned
+    | TaskFailed
+)
 
 
 @dataclass(frozen=True)

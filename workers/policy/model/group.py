@@ -1,6 +1,7 @@
 """PURE: the state of a group, and the decision that leads to its next state.
 
-The coordinator saves the Group with its agents before it acts, so that a restarted coordinator continues where the last one stopped.
+The coordinator saves the Group with its agents before it acts, so that a restarted coordinator
+continues where the last one stopped.
 """
 
 from __future__ import annotations
@@ -111,25 +112,43 @@ class Group:
         return self.go(stage, now).with_generation(training=False, stacks_asked_at=None)
 
     def waiting_for_storage(self, now: float, problem: str, **changes: Any) -> Group:
-        """Begin or continue a wait. It keeps its first problem, so that the job's message does not change with each try."""
-        return replace(self, storage_wait=replace(self.storage_wait or StorageWait(now, problem), **changes))
+        """Begin or continue a wait.
+
+        It keeps its first problem, so that the job's message does not change with each try.
+        """
+        return replace(
+            self, storage_wait=replace(self.storage_wait or StorageWait(now, problem), **changes)
+        )
 
     @property
     def may_wait_to_save(self) -> bool:
-        """Whether the final checkpoint is tried until storage accepts it. A job that should make room trains on instead."""
+        """Whether the final checkpoint is tried until storage accepts it.
+
+        A job that should make room trains on instead.
+        """
         if self.end is not None:
             return self.end.will_resume
         if self.stage is CoordinatorState.FINISHING or self.result.outcome is not None:
             return True
-        return not self.membership.should_vacate if self.depends_on_holder else self.membership.vacate is None
+        return (
+            not self.membership.should_vacate
+            if self.depends_on_holder
+            else self.membership.vacate is None
+        )
 
     @property
     def depends_on_holder(self) -> bool:
-        """Whether only the copy holder has the job's state: its one node is lost, or the replacement has not fetched the copy yet."""
+        """Whether only the copy holder has the job's state: its one node is lost, or the
+        replacement has not fetched the copy yet.
+        """
         membership = self.membership
         # Another leaving node would have the state too.
         is_replaced = membership.last_trained_size == 1 and len(membership.leaving) == 1
-        return membership.needs_copy and len(self.spec.nodes) == 1 and (bool(membership.lost) or is_replaced)
+        return (
+            membership.needs_copy
+            and len(self.spec.nodes) == 1
+            and (bool(membership.lost) or is_replaced)
+        )
 
     def with_generation(self, **changes: Any) -> Group:
         return replace(self, generation=replace(self.generation, **changes))
@@ -153,8 +172,12 @@ class Group:
         return replace(self, membership=replace(self.membership, **changes))
 
     def with_copy(self, **changes: Any) -> Group:
-        is_same = all(getattr(self.membership.copy, name) == value for name, value in changes.items())
-        return self if is_same else self.with_membership(copy=replace(self.membership.copy, **changes))
+        is_same = all(
+            getattr(self.membership.copy, name) == value for name, value in changes.items()
+        )
+        return (
+            self if is_same else self.with_membership(copy=replace(self.membership.copy, **changes))
+        )
 
     def with_replicas(self, **changes: Any) -> Group:
         return replace(self, replicas=replace(self.replicas, **changes))
@@ -169,7 +192,14 @@ class Group:
     def step_to_keep(self) -> int | None:
         """The step from before a resume that differed, until it has a checkpoint."""
         step = self.verification.differing_step
-        return None if step is None or any(c.step == step and c.url not in self.stored.damaged for c in self.stored.checkpoints) else step
+        return (
+            None
+            if step is None
+            or any(
+                c.step == step and c.url not in self.stored.damaged for c in self.stored.checkpoints
+            )
+            else step
+        )
 
     @property
     def later_stage(self) -> LaterStage | None:
@@ -180,20 +210,41 @@ class Group:
     @property
     def members(self) -> tuple[NodePlace, ...]:
         """All nodes that need an agent."""
-        return (*self.spec.nodes, *(spare.place for spare in self.membership.spares), *self.membership.leaving, *self.membership.bystanders)
+        return (
+            *self.spec.nodes,
+            *(spare.place for spare in self.membership.spares),
+            *self.membership.leaving,
+            *self.membership.bystanders,
+        )
 
     def place(self, index: int) -> NodePlace:
         position = self.spec.positions.get(index)
-        return next(place for place in self.members if place.index == index) if position is None else self.spec.nodes[position]
+        return (
+            next(place for place in self.members if place.index == index)
+            if position is None
+            else self.spec.nodes[position]
+        )
 
     def report_of(self, rank: int | None) -> RankReport | None:
         return next((r for r in (*self.ranks, *self.serving) if r.rank == rank), None)
 
     def with_event(
-        self, now: float, reason: Reason | EventReason, message: str, rank: int | None = None, generation: int | None = None
+        self,
+        now: float,
+        reason: Reason | EventReason,
+        message: str,
+        rank: int | None = None,
+        generation: int | None = None,
     ) -> Group:
         generation = self.generation.number if generation is None else generation
-        event = GroupEvent(self.log.next_seq, now, str(reason), message, generation if generation >= 0 else None, rank)
+        event = GroupEvent(
+            self.log.next_seq,
+            now,
+            str(reason),
+            message,
+            generation if generation >= 0 else None,
+            rank,
+        )
         log = self.log.with_event(event)
         if WARNINGS.get(reason) is WarningScope.EVERY_RESUME and reason not in log.doubts:
             log = replace(log, doubts=(*log.doubts, event.reason))
@@ -206,14 +257,22 @@ class Group:
 
     def checked(self, now: float, url: str, problem: str | None) -> Group:
         """Record the result of reading a checkpoint back; ``problem``: its damage."""
-        return self.with_stored(checks=(*self.stored.checks, CheckpointCheck(url, now, problem))[-KEPT_RECORDS:])
+        return self.with_stored(
+            checks=(*self.stored.checks, CheckpointCheck(url, now, problem))[-KEPT_RECORDS:]
+        )
 
     @property
     def checkpoint_step(self) -> int | None:
         """Step of the newest usable checkpoint that this attempt committed or bypassed."""
         bad = self.stored.damaged | self.stored.barred
-        stored: list[CheckpointRecord | CatalogEntry | None] = [*self.stored.checkpoints, self.stored.bypassed]
-        return max((c.step for c in stored if c and c.url not in bad and not self.has_abandoned(c)), default=None)
+        stored: list[CheckpointRecord | CatalogEntry | None] = [
+            *self.stored.checkpoints,
+            self.stored.bypassed,
+        ]
+        return max(
+            (c.step for c in stored if c and c.url not in bad and not self.has_abandoned(c)),
+            default=None,
+        )
 
     @property
     def is_rolling_back(self) -> bool:
@@ -222,23 +281,41 @@ class Group:
 
     def has_abandoned(self, checkpoint: CheckpointRecord | CatalogEntry) -> bool:
         is_marked = isinstance(checkpoint, CatalogEntry) and checkpoint.abandoned
-        return is_marked or self.protection.abandons(checkpoint.step, checkpoint.attempt, checkpoint.generation)
+        return is_marked or self.protection.abandons(
+            checkpoint.step, checkpoint.attempt, checkpoint.generation
+        )
 
     @property
     def expects_steps(self) -> bool:
-        """Whether the ranks should report steps now. A job may have stages with and without snapshots."""
-        return self.progress.reports_steps and not any(r.has_stepped_down and r.generation == self.generation.number for r in self.ranks)
+        """Whether the ranks should report steps now.
+
+        A job may have stages with and without snapshots.
+        """
+        return self.progress.reports_steps and not any(
+            r.has_stepped_down and r.generation == self.generation.number for r in self.ranks
+        )
 
     @property
     def may_hold_state(self) -> bool:
-        """Whether the nodes' memory may hold snapshots that are worth a final checkpoint. During a rollback, they are not."""
-        return self.progress.reports_steps and self.generation.number >= self.spec.first_generation and not self.is_rolling_back
+        """Whether the nodes' memory may hold snapshots that are worth a final checkpoint.
+
+        During a rollback, they are not.
+        """
+        return (
+            self.progress.reports_steps
+            and self.generation.number >= self.spec.first_generation
+            and not self.is_rolling_back
+        )
 
     @property
     def backing_off(self) -> bool:
         """Whether all ranks have ended and the next start is delayed."""
         stopped_at = self.recovery.stopped_at if self.recovery is not None else None
-        return self.stage == CoordinatorState.STOPPING and stopped_at is not None and stopped_at < (self.history.not_before or 0.0)
+        return (
+            self.stage == CoordinatorState.STOPPING
+            and stopped_at is not None
+            and stopped_at < (self.history.not_before or 0.0)
+        )
 
     @property
     def first(self) -> bool:
@@ -247,18 +324,29 @@ class Group:
 
     @property
     def storage_is_untried(self) -> bool:
-        """Whether the job has chosen its storage, and has never run with it. Only then is a refusal the job's own error."""
+        """Whether the job has chosen its storage, and has never run with it.
+
+        Only then is a refusal the job's own error.
+        """
         return self.spec.names_storage and self.first and self.spec.first_generation == 0
 
     @property
     def fetching(self) -> bool:
         """Whether ranks start while their nodes still verify or fetch the state."""
-        return self.restore is not None and self.restore.pending and self.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING)
+        return (
+            self.restore is not None
+            and self.restore.pending
+            and self.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING)
+        )
 
     @property
     def is_stepping(self) -> bool:
         """Whether every rank of this generation has reported a step, new or repeated."""
-        stepped = [r for r in self.ranks if r.generation == self.generation.number and r.step and not r.counted]
+        stepped = [
+            r
+            for r in self.ranks
+            if r.generation == self.generation.number and r.step and not r.counted
+        ]
         return len(stepped) == self.spec.world_size
 
 
@@ -286,7 +374,9 @@ def new_group(spec: GroupSpec, now: float) -> Group:
 
 @dataclass(frozen=True)
 class GroupDecision:
-    """``reason``: a stable token; ``look_again_at``: when to decide again even if nothing changes."""
+    """``reason``: a stable token; ``look_again_at``: when to decide again even if nothing
+    changes.
+    """
 
     group: Group
     actions: tuple[CoordinatorAction, ...]

@@ -31,8 +31,17 @@ class EndRequest:
     will_resume: bool = False  # the job is being suspended
 
     def asked_again(self, grace_s: float, save: bool, will_resume: bool = False) -> EndRequest:
-        """Merge a later request. It can only shorten the grace period or drop the save, because requests may arrive out of order."""
-        return replace(self, grace_s=min(self.grace_s, grace_s), save=self.save and save, will_resume=self.will_resume and will_resume)
+        """Merge a later request.
+
+        It can only shorten the grace period or drop the save, because requests may arrive out of
+        order.
+        """
+        return replace(
+            self,
+            grace_s=min(self.grace_s, grace_s),
+            save=self.save and save,
+            will_resume=self.will_resume and will_resume,
+        )
 
 
 @dataclass(frozen=True)
@@ -68,7 +77,9 @@ class RankRestart:
 class PlannedMove:
     """A planned change of the lineup. ``step``: ranks pause after it; None: they get SIGTERM.
 
-    ``save``: write a checkpoint first. A job that shrinks gives its nodes away before it knows that it can train without them."""
+    ``save``: write a checkpoint first. A job that shrinks gives its nodes away before it knows that
+    it can train without them.
+    """
 
     at: float
     step: int | None
@@ -94,7 +105,9 @@ class TimeAccount:
 
 @dataclass(frozen=True)
 class VerificationState:
-    """See ``workers.policy.integrity.verification`` and ``workers.policy.integrity.step_replay``."""
+    """See ``workers.policy.integrity.verification`` and
+    ``workers.policy.integrity.step_replay``.
+    """
 
     resumes: tuple[ResumeResult, ...] = ()
     obstacle: str = ""  # why the newest resume repeats no step on purpose

@@ -42,9 +42,16 @@ class CopyState:
 
     @property
     def wanted_bytes(self) -> int:
-        """0 makes the server withdraw a holder that has ended without a fault, so that it can name the next one."""
+        """0 makes the server withdraw a holder that has ended without a fault, so that it can name
+        the next one.
+        """
         granted = self.granted
-        is_spent = self.holder is None and granted is not None and granted.index <= self.last_index and granted.node_id not in self.failed
+        is_spent = (
+            self.holder is None
+            and granted is not None
+            and granted.index <= self.last_index
+            and granted.node_id not in self.failed
+        )
         return 0 if is_spent else self.bytes
 
 

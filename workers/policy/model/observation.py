@@ -23,8 +23,12 @@ AGENT_RETURN_S = 45.0  # if no new agent runs by then, the node is lost
 
 @dataclass(frozen=True)
 class AgentObservation:
-    """What the coordinator knows about one agent. Ray reports ``died`` (its process ended), ``node_lost``, and ``alive`` for an agent that
-    does not respond. ``missing_since``: when it stopped responding; ``heard_at``: when the status arrived."""
+    """What the coordinator knows about one agent.
+
+    Ray reports ``died`` (its process ended), ``node_lost``, and ``alive`` for an agent that does
+    not respond. ``missing_since``: when it stopped responding; ``heard_at``: when the status
+    arrived.
+    """
 
     index: int
     status: AgentStatus | None
@@ -50,7 +54,10 @@ class AgentEvent:
 
 @dataclass(frozen=True)
 class NodeShutdown:
-    """A node has got SIGTERM, and stops by ``deadline``. ``since``: when the coordinator heard of it. Both are on its clock."""
+    """A node has got SIGTERM, and stops by ``deadline``.
+
+    ``since``: when the coordinator heard of it. Both are on its clock.
+    """
 
     since: float
     deadline: float
@@ -59,7 +66,10 @@ class NodeShutdown:
 
 @dataclass(frozen=True)
 class GroupObservation:
-    """All that a decision is based on. ``catalog``: checkpoints in storage, newest first; None: not read in this recovery yet."""
+    """All that a decision is based on.
+
+    ``catalog``: checkpoints in storage, newest first; None: not read in this recovery yet.
+    """
 
     agents: tuple[AgentObservation, ...]  # of the lineup, in its order
     catalog: tuple[CatalogEntry, ...] | None = None
@@ -97,12 +107,18 @@ def list_state_holders(group: Group, seen: GroupObservation) -> tuple[AgentObser
 
 
 def list_checkpoint_writers(group: Group, seen: GroupObservation) -> tuple[AgentObservation, ...]:
-    """Return the agents that can write a final checkpoint: those of the lineup, or else the copy holder."""
-    return seen.agents or tuple(a for a in list_state_holders(group, seen) if a.index in group.membership.copy.indexes)
+    """Return the agents that can write a final checkpoint: those of the lineup, or else the copy
+    holder.
+    """
+    return seen.agents or tuple(
+        a for a in list_state_holders(group, seen) if a.index in group.membership.copy.indexes
+    )
 
 
 def _is_silent(agent: AgentObservation, now: float) -> bool:
-    return agent.missing_since is not None and now - agent.missing_since >= (AGENT_PAUSED_S if agent.alive else AGENT_LOST_S)
+    return agent.missing_since is not None and now - agent.missing_since >= (
+        AGENT_PAUSED_S if agent.alive else AGENT_LOST_S
+    )
 
 
 def are_all_ranks_stopped(seen: GroupObservation) -> bool:
@@ -112,21 +128,39 @@ def are_all_ranks_stopped(seen: GroupObservation) -> bool:
 
 def is_copying_files(seen: GroupObservation) -> bool:
     """Return whether a node that responds is copying the script's files or logs."""
-    return any(a.status and a.status.copying and a.missing_since is None and not a.node_lost for a in seen.agents)
+    return any(
+        a.status and a.status.copying and a.missing_since is None and not a.node_lost
+        for a in seen.agents
+    )
 
 
 def find_storage_problem(group: Group, seen: GroupObservation, *, needs_writes: bool) -> str | None:
     """Return what the probe of a responding node has found."""
     for status in (a.status for a in seen.agents if a.status and a.missing_since is None):
-        problem = status.storage.read_problem or (status.storage.write_problem if needs_writes else None)
+        problem = status.storage.read_problem or (
+            status.storage.write_problem if needs_writes else None
+        )
         if problem is not None:
-            return f"node {group.place(status.index).label} cannot use {group.spec.storage_url}: {problem}"
+            return (
+                f"node {group.place(status.index).label} cannot use {group.spec.storage_url}: "
+                f"{problem}"
+            )
     return None
 
 
-def list_rank_reports(group: Group, seen: GroupObservation, serving: bool = False) -> tuple[RankReport, ...]:
-    """Return the reports of the current generation's training ranks, or of its ``serving`` ones, sorted by rank."""
-    found = [r for a in seen.agents if a.status for r in a.status.ranks if r.generation == group.generation.number and r.serves == serving]
+def list_rank_reports(
+    group: Group, seen: GroupObservation, serving: bool = False
+) -> tuple[RankReport, ...]:
+    """Return the reports of the current generation's training ranks, or of its ``serving`` ones,
+    sorted by rank.
+    """
+    found = [
+        r
+        for a in seen.agents
+        if a.status
+        for r in a.status.ranks
+        if r.generation == group.generation.number and r.serves == serving
+    ]
     if group.progress.reports_steps:  # updates before keepstep.start() are not steps
         found = [r.without_counted_steps() for r in found]
     return tuple(sorted(found, key=lambda r: r.rank))

@@ -1,4 +1,7 @@
-"""PURE: what a group remembers about its replicas. ``workers.policy.integrity.replicas`` has the rules."""
+"""PURE: what a group remembers about its replicas.
+
+``workers.policy.integrity.replicas`` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -38,15 +41,22 @@ class ReplicaState:
     @property
     def stay_apart(self) -> bool:
         """Whether the replicas will differ after a restart too."""
-        return self.blames_script or (self.difference is not None and self.difference.remedy is ReplicaRemedy.SEPARATE)
+        return self.blames_script or (
+            self.difference is not None and self.difference.remedy is ReplicaRemedy.SEPARATE
+        )
 
     def compares(self, step: int) -> bool:
         """Return whether a difference at ``step`` would be a new one."""
         found = self.difference
-        return found is None or (found.remedy is ReplicaRemedy.SKIP_STEP and bool(found.evidence) and step > found.step)
+        return found is None or (
+            found.remedy is ReplicaRemedy.SKIP_STEP and bool(found.evidence) and step > found.step
+        )
 
     def bars(self, step: int) -> bool:
-        """Return whether the snapshots of ``step`` may mix replicas. A difference may have begun long before it showed."""
+        """Return whether the snapshots of ``step`` may mix replicas.
+
+        A difference may have begun long before it showed.
+        """
         found = self.difference
         if found is None:
             return False

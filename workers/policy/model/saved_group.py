@@ -30,7 +30,10 @@ class SavedGroup:
 
 @dataclass(frozen=True)
 class FollowResponse:
-    """What a new coordinator learns from an agent. ``term``: the highest that it has followed; ``stamp``: the newest that it has seen."""
+    """What a new coordinator learns from an agent.
+
+    ``term``: the highest that it has followed; ``stamp``: the newest that it has seen.
+    """
 
     status: AgentStatus
     term: int

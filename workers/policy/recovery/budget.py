@@ -1,7 +1,9 @@
-"""PURE: restart budgets. Each class of failure has its own, and a new step refills it. Only a limit on user errors counts them all.
+"""PURE: restart budgets.
 
-Failures of the script end the job. Those of the infrastructure end at most the attempt: the server then waits, and starts another one.
-Every failure that has a budget is recorded exactly once, whatever follows from it.
+Each class of failure has its own, and a new step refills it. Only a limit on user errors counts
+them all. Failures of the script end the job. Those of the infrastructure end at most the attempt:
+the server then waits, and starts another one. Every failure that has a budget is recorded exactly
+once, whatever follows from it.
 """
 
 from __future__ import annotations
@@ -18,7 +20,13 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Failure, FailureClass, Outcome
 from workers.contract.protection import StartKind
 from workers.policy.diagnosis.verdict import FailureVerdict, is_secondary_failure
-from workers.policy.integrity.second_try import CRASHES, ERRORS, choose_pause, is_crash, request_rerun
+from workers.policy.integrity.second_try import (
+    CRASHES,
+    ERRORS,
+    choose_pause,
+    is_crash,
+    request_rerun,
+)
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
 
@@ -36,7 +44,10 @@ WAITS_FOR_DISK = "D"  # in /proc
 # Other user errors end a job as ``UserError``.
 USER_REASONS = {FailureCause.INCOMPLETE: Reason.INCOMPLETE}
 # A restart would only repeat these, so they end the job whatever its budgets are.
-FINAL_REASONS = {FailureCause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW, FailureCause.INTERNAL_ERROR: Reason.INTERNAL_ERROR}
+FINAL_REASONS = {
+    FailureCause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW,
+    FailureCause.INTERNAL_ERROR: Reason.INTERNAL_ERROR,
+}
 
 
 class RestartRefusal(NamedTuple):
@@ -58,7 +69,10 @@ class RestartLimits(Protocol):
 
 @dataclass(frozen=True)
 class RestartBudget:
-    """The budget of a failure class. ``same``: this many equal failures in a row without a new step end the attempt."""
+    """The budget of a failure class.
+
+    ``same``: this many equal failures in a row without a new step end the attempt.
+    """
 
     paid_by: FailureClass  # this class's budget pays
     budget: Callable[[RestartLimits], int]  # restarts; see ``count_spent``
@@ -69,7 +83,10 @@ class RestartBudget:
 
 def _memory_advice(spec: GroupSpec) -> str:
     requested = f"The job requests resources.memory_gb = {spec.resources.memory_gb:g} on each node"
-    return f". {requested}. Raise it and the node's limit, or use a smaller batch size, fewer data loader workers or less prefetching"
+    return (
+        f". {requested}. Raise it and the node's limit, or use a smaller batch size, "
+        "fewer data loader workers or less prefetching"
+    )
 
 
 def _disk_advice(spec: GroupSpec) -> str:
@@ -77,25 +94,49 @@ def _disk_advice(spec: GroupSpec) -> str:
 
 
 TABLE: dict[FailureClass, RestartBudget] = {
-    FailureClass.USER: RestartBudget(FailureClass.USER, lambda s: 1 if s.max_user_errors == "auto" else s.max_user_errors, 2, True),
-    FailureClass.OUT_OF_MEMORY: RestartBudget(FailureClass.OUT_OF_MEMORY, lambda s: OUT_OF_MEMORY_BUDGET, 2, True, _memory_advice),
-    FailureClass.DISK_FULL: RestartBudget(FailureClass.DISK_FULL, lambda s: DISK_FULL_BUDGET, 2, True, _disk_advice),
-    FailureClass.INFRASTRUCTURE: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=6),
-    FailureClass.UNKNOWN: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=3),
+    FailureClass.USER: RestartBudget(
+        FailureClass.USER,
+        lambda s: 1 if s.max_user_errors == "auto" else s.max_user_errors,
+        2,
+        True,
+    ),
+    FailureClass.OUT_OF_MEMORY: RestartBudget(
+        FailureClass.OUT_OF_MEMORY, lambda s: OUT_OF_MEMORY_BUDGET, 2, True, _memory_advice
+    ),
+    FailureClass.DISK_FULL: RestartBudget(
+        FailureClass.DISK_FULL, lambda s: DISK_FULL_BUDGET, 2, True, _disk_advice
+    ),
+    FailureClass.INFRASTRUCTURE: RestartBudget(
+        FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=6
+    ),
+    FailureClass.UNKNOWN: RestartBudget(
+        FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=3
+    ),
     # Only a forged report has such a failure.
     FailureClass.INTERNAL: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: 0, same=1),
 }
 
 
-def charge_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[Group, RestartRefusal | None]:
-    """Record the failure and delay the next start if failures repeat. Return also why the ranks must not restart, if so."""
+def charge_failure(
+    group: Group, now: float, verdict: FailureVerdict
+) -> tuple[Group, RestartRefusal | None]:
+    """Record the failure and delay the next start if failures repeat.
+
+    Return also why the ranks must not restart, if so.
+    """
     if verdict.cause in FINAL_REASONS:
         return group, RestartRefusal(FINAL_REASONS[verdict.cause], "")
     restart = group.spec.restart
     failure, pause_s = _assess_failure(group, now, verdict)
-    failures = trim_failures((*(f for f in group.history.failures if now - f.at <= restart.window_s), failure), restart)
-    repeats = _count_same(failures) if group.progress.reports_steps else _count_quick(failures, verdict)
-    charged = group.with_history(failures=failures, not_before=now + max(pause_s, backoff_s(repeats)))
+    failures = trim_failures(
+        (*(f for f in group.history.failures if now - f.at <= restart.window_s), failure), restart
+    )
+    repeats = (
+        _count_same(failures) if group.progress.reports_steps else _count_quick(failures, verdict)
+    )
+    charged = group.with_history(
+        failures=failures, not_before=now + max(pause_s, backoff_s(repeats))
+    )
     if verdict.kind == FailureClass.USER and restart.max_user_errors == "auto":
         return charged, _judge_user_error(group, verdict)
     if verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):
@@ -109,14 +150,26 @@ def charge_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[G
 
 def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[Failure, int]:
     """Return its record, and the seconds that a second try should wait."""
-    failure = Failure(now, verdict.kind, verdict.cause.value, shorten_signature(verdict.signature), group.progress.reached_step)
-    failure = replace(failure, is_drill=verdict.drill is not None, is_excused=verdict.from_outside or _may_be_outage(group, verdict))
+    failure = Failure(
+        now,
+        verdict.kind,
+        verdict.cause.value,
+        shorten_signature(verdict.signature),
+        group.progress.reached_step,
+    )
+    failure = replace(
+        failure,
+        is_drill=verdict.drill is not None,
+        is_excused=verdict.from_outside or _may_be_outage(group, verdict),
+    )
     blamed = group.report_of(verdict.rank)
     is_sigstop = verdict.cause == FailureCause.HANG and verdict.kind == FailureClass.INFRASTRUCTURE
     if is_crash(failure) and not is_sigstop:
         return request_rerun(group, failure, blamed), 0
     is_error = verdict.kind == FailureClass.USER and verdict.cause in ERRORS
-    lacks_room = verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill
+    lacks_room = (
+        verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill
+    )
     if not (is_error or lacks_room) or blamed is None or blamed.serves:
         return failure, 0
     # Other ranks may be ahead.
@@ -124,14 +177,21 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
     return replace(failure, rerun_step=step), choose_pause(group, blamed, now) if is_error else 0
 
 
-def count_spent(failures: Sequence[Failure], payer: FailureClass, limits: RestartLimits, step: int | None) -> int:
+def count_spent(
+    failures: Sequence[Failure], payer: FailureClass, limits: RestartLimits, step: int | None
+) -> int:
     """Count the failures that weigh on a budget of a job that has reached ``step``."""
     counts_all = payer == FailureClass.USER and limits.max_user_errors != "auto"
-    return sum(TABLE[f.kind].paid_by == payer for f in (failures if counts_all else _since_progress(failures, step)))
+    return sum(
+        TABLE[f.kind].paid_by == payer
+        for f in (failures if counts_all else _since_progress(failures, step))
+    )
 
 
 def trim_failures(failures: Sequence[Failure], limits: RestartLimits) -> tuple[Failure, ...]:
-    """Keep the newest failures of each budget, so that a flood of one class does not refill another."""
+    """Keep the newest failures of each budget, so that a flood of one class does not refill
+    another.
+    """
     counts = Counter[FailureClass]()
     kept = []
     stalled = len(_since_progress(failures, None))
@@ -145,22 +205,34 @@ def trim_failures(failures: Sequence[Failure], limits: RestartLimits) -> tuple[F
 
 
 def _since_progress(failures: Sequence[Failure], step: int | None) -> Sequence[Failure]:
-    """Return the failures since the job first reached its highest step. A script that starts over gains nothing below that."""
+    """Return the failures since the job first reached its highest step.
+
+    A script that starts over gains nothing below that.
+    """
     steps = [*(f.step or 0 for f in failures), step or 0]
     return failures[steps.index(max(steps)) :]
 
 
 def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
-    """Allow one more try if the job has trained since its last error, and would resume. ``group`` lacks the new failure."""
+    """Allow one more try if the job has trained since its last error, and would resume.
+
+    ``group`` lacks the new failure.
+    """
     reason = USER_REASONS.get(verdict.cause, Reason.USER_ERROR)
     step = group.progress.reached_step or 0
     first_step = group.spec.origin.step if group.spec.origin else 0
     if verdict.cause not in ERRORS or step <= first_step:
         return RestartRefusal(reason, "")
-    errors = [f for f in group.history.failures if f.kind == FailureClass.USER and f.cause in ERRORS]
+    errors = [
+        f for f in group.history.failures if f.kind == FailureClass.USER and f.cause in ERRORS
+    ]
     here = [f for f in errors if (f.step or 0) >= step]
     if len(here) > 1:
-        return RestartRefusal(reason, f"a third try got no further; `keepstep incidents {group.spec.job_id}` has the first error")
+        return RestartRefusal(
+            reason,
+            f"a third try got no further; `keepstep incidents {group.spec.job_id}` has the first "
+            "error",
+        )
     if here and not _is_other_exception(verdict, here[0]):
         return RestartRefusal(reason, "a second try got no further")
     # No start lives long enough to leave an older state to go back to.
@@ -171,7 +243,10 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
 
 def _is_other_exception(verdict: FailureVerdict, earlier: Failure) -> bool:
     """Exit codes do not tell errors apart."""
-    return verdict.cause == earlier.cause == FailureCause.EXCEPTION and shorten_signature(verdict.signature) != earlier.signature
+    return (
+        verdict.cause == earlier.cause == FailureCause.EXCEPTION
+        and shorten_signature(verdict.signature) != earlier.signature
+    )
 
 
 def _would_resume(group: Group) -> bool:
@@ -184,15 +259,27 @@ def _would_resume(group: Group) -> bool:
 def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
     price = TABLE[verdict.kind]
     spec = group.spec
-    spent = count_spent(group.history.failures, price.paid_by, spec.restart, group.progress.reached_step)
+    spent = count_spent(
+        group.history.failures, price.paid_by, spec.restart, group.progress.reached_step
+    )
     budget = price.budget(spec.restart)
     same = _count_same(group.history.failures)
     if spent > budget and verdict.kind == FailureClass.USER:
-        return RestartRefusal(USER_REASONS.get(verdict.cause, Reason.USER_ERROR), f"the script has failed {spent} times" if budget else "")
+        return RestartRefusal(
+            USER_REASONS.get(verdict.cause, Reason.USER_ERROR),
+            f"the script has failed {spent} times" if budget else "",
+        )
     if spent > budget:
-        return RestartRefusal(Reason.BUDGET_SPENT, f"the budget of {budget} restarts without a new step is spent{price.remedy(spec)}")
+        return RestartRefusal(
+            Reason.BUDGET_SPENT,
+            f"the budget of {budget} restarts without a new step is spent{price.remedy(spec)}",
+        )
     if same >= price.same and _knows_progress(group, verdict):
-        return RestartRefusal(Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step{price.remedy(spec)}")
+        return RestartRefusal(
+            Reason.NO_PROGRESS,
+            f"the same failure occurred {same} times in a row without a new "
+            f"step{price.remedy(spec)}",
+        )
     return None
 
 
@@ -205,23 +292,36 @@ def _knows_progress(group: Group, verdict: FailureVerdict) -> bool:
 
 
 def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
-    """End a job whose crash or hang has outlasted an attempt. The server gives the next attempt other nodes if it can."""
+    """End a job whose crash or hang has outlasted an attempt.
+
+    The server gives the next attempt other nodes if it can.
+    """
     if verdict.cause not in CRASHES or group.history.failures[-1].is_excused:
         return None
     failures = tuple(f for f in group.history.failures if not (f.is_drill or f.is_excused))
     same = _count_same(failures)
     if _knows_progress(group, verdict) and same > TABLE[verdict.kind].same:
         return RestartRefusal(
-            Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step, also in a new attempt"
+            Reason.NO_PROGRESS,
+            f"the same failure occurred {same} times in a row without a new step, "
+            "also in a new attempt",
         )
-    similar = sum((f.kind, f.cause) == (verdict.kind, verdict.cause) for f in _since_progress(failures, group.progress.reached_step))
+    similar = sum(
+        (f.kind, f.cause) == (verdict.kind, verdict.cause)
+        for f in _since_progress(failures, group.progress.reached_step)
+    )
     if similar > max(CRASH_BUDGET, group.spec.restart.max_infrastructure) + 1:
-        return RestartRefusal(Reason.NO_PROGRESS, f"such a failure occurred {similar} times without a new step")
+        return RestartRefusal(
+            Reason.NO_PROGRESS, f"such a failure occurred {similar} times without a new step"
+        )
     return None
 
 
 def _may_be_outage(group: Group, verdict: FailureVerdict) -> bool:
-    """Return whether a script that has trained lost a connection, or waits for a disk. An outage does that on every node."""
+    """Return whether a script that has trained lost a connection, or waits for a disk.
+
+    An outage does that on every node.
+    """
     blamed = group.report_of(verdict.rank)
     return (
         group.progress.reached_step is not None
@@ -231,7 +331,9 @@ def _may_be_outage(group: Group, verdict: FailureVerdict) -> bool:
 
 
 def backoff_s(same: int) -> float:
-    """Return the delay of the next start in seconds, after ``same`` equal failures in a row without a new step."""
+    """Return the delay of the next start in seconds, after ``same`` equal failures in a row without
+    a new step.
+    """
     return 0.0 if same < 2 else min(BACK_OFF_S * 2.0 ** min(same - 2, 20), BACK_OFF_LONGEST_S)
 
 

@@ -1,4 +1,5 @@
-"""PURE: watches for hangs: collects stacks from silent ranks, reports long pauses, and returns a verdict on hangs.
+"""PURE: watches for hangs: collects stacks from silent ranks, reports long pauses, and returns a
+verdict on hangs.
 
 A silent group is restarted only with proof that no step can come, or after the job's time limit.
 """
@@ -10,8 +11,19 @@ from dataclasses import dataclass
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RankStacks
 from workers.contract.messages import RankReport
-from workers.policy.diagnosis.hang_proof import GroupSilence, RankActivity, classify_activity, describe_pause, is_hang_proven, judge_hang
-from workers.policy.diagnosis.rank_progress import is_unattached, measure_silence, stack_check_delay_s
+from workers.policy.diagnosis.hang_proof import (
+    GroupSilence,
+    RankActivity,
+    classify_activity,
+    describe_pause,
+    is_hang_proven,
+    judge_hang,
+)
+from workers.policy.diagnosis.rank_progress import (
+    is_unattached,
+    measure_silence,
+    stack_check_delay_s,
+)
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.actions import TakeStacks
 from workers.policy.model.causes import FailureCause
@@ -39,45 +51,85 @@ class HangCheck:
     all_ranks: bool = True  # False: restarting the blamed rank may be enough
 
 
-def check_hang(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> HangCheck:
+def check_hang(
+    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+) -> HangCheck:
     """Check the ranks of the current generation for a hang."""
     silent = measure_silence(group, seen, ranks, now)
     if silent is None:
         return HangCheck(group.with_generation(stacks_asked_at=None))
-    look_after = min(silent.limit, stack_check_delay_s(group, ranks)) if silent.steps else silent.limit
+    look_after = (
+        min(silent.limit, stack_check_delay_s(group, ranks)) if silent.steps else silent.limit
+    )
     if silent.age <= look_after:
-        return HangCheck(group.with_generation(stacks_asked_at=None), look_again_at=silent.since + look_after + 0.05)
+        return HangCheck(
+            group.with_generation(stacks_asked_at=None),
+            look_again_at=silent.since + look_after + 0.05,
+        )
     asked_at = group.generation.stacks_asked_at
     if asked_at is None or asked_at < silent.since:
         return _request_stacks(group, now)
     stacks = _all_stacks(seen, asked_at)
     if stacks is None and now - asked_at < (STACKS_S if silent.over else LOST_S):
-        return HangCheck(group, actions=(TakeStacks(asked_at),), look_again_at=max(asked_at + STACKS_S, now + REPEAT_S))
-    if stacks is not None and (frozen := _list_frozen_ranks(list_needed_serving_ranks(group, ranks), stacks)):
-        return HangCheck(group, judge_hang(frozen, stacks, silent, certain=True), all_ranks=silent.over)
-    is_seen_from_outside = group.progress.counted_step is not None or any(r.has_stepped_down or r.has_left_trainer for r in ranks)
+        return HangCheck(
+            group,
+            actions=(TakeStacks(asked_at),),
+            look_again_at=max(asked_at + STACKS_S, now + REPEAT_S),
+        )
+    if stacks is not None and (
+        frozen := _list_frozen_ranks(list_needed_serving_ranks(group, ranks), stacks)
+    ):
+        return HangCheck(
+            group, judge_hang(frozen, stacks, silent, certain=True), all_ranks=silent.over
+        )
+    is_seen_from_outside = group.progress.counted_step is not None or any(
+        r.has_stepped_down or r.has_left_trainer for r in ranks
+    )
     is_seen_from_outside |= is_unattached(group, ranks)
-    certain = stacks is not None and is_hang_proven(group.spec, ranks, stacks, _has_hung_before(group) or is_seen_from_outside)
+    certain = stacks is not None and is_hang_proven(
+        group.spec, ranks, stacks, _has_hung_before(group) or is_seen_from_outside
+    )
     if silent.over or certain:
-        return HangCheck(group, judge_hang(ranks, stacks or _received_stacks(seen, asked_at), silent, certain))
+        return HangCheck(
+            group, judge_hang(ranks, stacks or _received_stacks(seen, asked_at), silent, certain)
+        )
     next_at = asked_at + min(SELDOM_S, max(AGAIN_S, silent.age / 2))
     if stacks is None or now >= next_at:
         return _request_stacks(group, now)
-    return HangCheck(_report_pause(group, ranks, stacks, silent, now), look_again_at=min(next_at, silent.over_at + 0.05))
+    return HangCheck(
+        _report_pause(group, ranks, stacks, silent, now),
+        look_again_at=min(next_at, silent.over_at + 0.05),
+    )
 
 
-def _list_frozen_ranks(serving: tuple[RankReport, ...], stacks: dict[int, RankStacks]) -> list[RankReport]:
-    """Return the serving ranks that are stopped. Nothing else proves their hang, because waiting is their job."""
-    return [r for r in serving if classify_activity(r, stacks.get(r.rank), on_gpus=False) is RankActivity.STOPPED]
+def _list_frozen_ranks(
+    serving: tuple[RankReport, ...], stacks: dict[int, RankStacks]
+) -> list[RankReport]:
+    """Return the serving ranks that are stopped.
+
+    Nothing else proves their hang, because waiting is their job.
+    """
+    return [
+        r
+        for r in serving
+        if classify_activity(r, stacks.get(r.rank), on_gpus=False) is RankActivity.STOPPED
+    ]
 
 
 def _has_hung_before(group: Group) -> bool:
     """Return whether the job has hung before and made no new step since."""
-    return any(f.cause == FailureCause.HANG and f.step == group.progress.best_step for f in group.history.failures)
+    return any(
+        f.cause == FailureCause.HANG and f.step == group.progress.best_step
+        for f in group.history.failures
+    )
 
 
 def _request_stacks(group: Group, now: float) -> HangCheck:
-    return HangCheck(group.with_generation(stacks_asked_at=now), actions=(TakeStacks(now),), look_again_at=now + STACKS_S)
+    return HangCheck(
+        group.with_generation(stacks_asked_at=now),
+        actions=(TakeStacks(now),),
+        look_again_at=now + STACKS_S,
+    )
 
 
 def _all_stacks(seen: GroupObservation, asked_at: float) -> dict[int, RankStacks] | None:
@@ -87,14 +139,29 @@ def _all_stacks(seen: GroupObservation, asked_at: float) -> dict[int, RankStacks
 
 
 def _received_stacks(seen: GroupObservation, asked_at: float) -> dict[int, RankStacks]:
-    return {s.rank: s for a in seen.agents if a.status is not None and a.status.stacks_of == asked_at for s in a.status.stacks}
+    return {
+        s.rank: s
+        for a in seen.agents
+        if a.status is not None and a.status.stacks_of == asked_at
+        for s in a.status.stacks
+    }
 
 
-def _report_pause(group: Group, ranks: tuple[RankReport, ...], stacks: dict[int, RankStacks], silent: GroupSilence, now: float) -> Group:
-    """Record an event for a long pause, once per attempt and place: evaluations and similar work repeat."""
+def _report_pause(
+    group: Group,
+    ranks: tuple[RankReport, ...],
+    stacks: dict[int, RankStacks],
+    silent: GroupSilence,
+    now: float,
+) -> Group:
+    """Record an event for a long pause, once per attempt and place: evaluations and similar work
+    repeat.
+    """
     rank, place, text = describe_pause(ranks, stacks, silent)
     is_loading = is_unattached(group, ranks) and not any(r.step or r.updates for r in ranks)
     shortest_s = group.spec.timeouts.start_s if is_loading else MIN_PAUSE_S
     if silent.age < shortest_s or place in group.log.pauses:
         return group
-    return group.with_log(pauses=(*group.log.pauses, place)[-KEPT_PAUSES:]).with_event(now, EventReason.LONG_PAUSE, text, rank)
+    return group.with_log(pauses=(*group.log.pauses, place)[-KEPT_PAUSES:]).with_event(
+        now, EventReason.LONG_PAUSE, text, rank
+    )

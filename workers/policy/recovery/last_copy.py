@@ -1,7 +1,10 @@
-"""PURE: protects the state of a job on one node while only its copy holder has it. See ``Group.depends_on_holder``.
+"""PURE: protects the state of a job on one node while only its copy holder has it.
 
-    no node comes in time, the holder must give way, or the replacement cannot fetch -> SAVING -> a new attempt starts from storage
-                                                            the holder cannot write: back to a replacement <-'
+See ``Group.depends_on_holder``.
+
+    no node comes in time, the holder must give way, or the replacement cannot fetch -> SAVING
+        |-> a new attempt starts from storage
+        `-> the holder cannot write: back to a replacement
 
 The copy is saved before the group has an outcome, because only then can the job still get a node.
 """
@@ -35,7 +38,10 @@ def must_save_copy(group: Group, now: float) -> bool:
 
 
 def save_copy(group: Group, seen: GroupObservation, now: float) -> Transition:
-    """End the attempt once the holder has saved its copy. While it cannot, let a replacement fetch the copy instead."""
+    """End the attempt once the holder has saved its copy.
+
+    While it cannot, let a replacement fetch the copy instead.
+    """
     if not has_running_task(seen):
         if group.membership.lost and _prefers_new_node(group, now):
             return group.go(CoordinatorState.REPLACING, now)
@@ -61,16 +67,25 @@ def _find_transient_problem(group: Group) -> str | None:
     """Return why the holder cannot save its copy, unless it has failed too often."""
     if group.checkpointing.last_tries >= MOST_FAILED_WRITES:
         return None
-    return group.checkpointing.last_problem or (group.storage_wait.problem if group.storage_wait else None)
+    return group.checkpointing.last_problem or (
+        group.storage_wait.problem if group.storage_wait else None
+    )
 
 
 def _fetch_again(group: Group, now: float, problem: str) -> GroupDecision:
-    text = f"the holder cannot save the copy either, so the replacement will try to get it again: {problem}"
-    group = group.with_event(now, EventReason.STATE_UNUSABLE, text).go(CoordinatorState.STOPPING, now)
+    text = (
+        "the holder cannot save the copy either, so the replacement will try to get it again: "
+        f"{problem}"
+    )
+    group = group.with_event(now, EventReason.STATE_UNUSABLE, text).go(
+        CoordinatorState.STOPPING, now
+    )
     checkpointing = replace(group.checkpointing, last_problem=None)
     group = replace(group, checkpointing=checkpointing, storage_wait=None)
     group = group.with_history(not_before=now + REFETCH_S)
-    return GroupDecision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
+    return GroupDecision(
+        group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S
+    )
 
 
 def _write_again(group: Group, now: float) -> Transition:
@@ -88,4 +103,7 @@ def _explain_end(group: Group, now: float) -> str:
         when = "before the copy of its state had to give way"
     elif now - (group.membership.short_since or now) > limit_s:
         when = f"within timeouts.replace_s = {limit_s:g} s"
-    return f"the job has lost node {group.spec.nodes[0].label}, and no replacement was ready {when}, so it waits for a node"
+    return (
+        f"the job has lost node {group.spec.nodes[0].label}, and no replacement was ready {when}, "
+        "so it waits for a node"
+    )

@@ -1,6 +1,7 @@
 """PURE: holds back the success of a group until its outputs are stored.
 
-The group stays in TRAINING meanwhile. So the loss of an agent or a node is a failure like any other, and the ranks run again.
+The group stays in TRAINING meanwhile. So the loss of an agent or a node is a failure like any
+other, and the ranks run again.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ def await_outputs(group: Group, seen: GroupObservation, now: float) -> Transitio
             return group.go(CoordinatorState.ENDING, now)
         if problem is not None:
             group = group.waiting_for_storage(now, problem)
-        return GroupDecision(group, (StoreOutputs(group.generation.number),), "StoringOutputs", now + REPEAT_S)
+        return GroupDecision(
+            group, (StoreOutputs(group.generation.number),), "StoringOutputs", now + REPEAT_S
+        )
     if result.problem is None:
         return None
     cause, what = (
@@ -38,5 +41,14 @@ def await_outputs(group: Group, seen: GroupObservation, now: float) -> Transitio
         else (FailureCause.OUTPUTS, "its outputs were not stored")
     )
     return handle_failure(
-        group, now, FailureVerdict(result.kind, cause, None, f"all ranks exited with code 0, but {what}: {result.problem}", cause, now)
+        group,
+        now,
+        FailureVerdict(
+            result.kind,
+            cause,
+            None,
+            f"all ranks exited with code 0, but {what}: {result.problem}",
+            cause,
+            now,
+        ),
     )

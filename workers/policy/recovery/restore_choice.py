@@ -1,6 +1,8 @@
-"""PURE: chooses the state that the next generation restores, from the nodes' memory, other nodes' memory, or storage.
+"""PURE: chooses the state that the next generation restores, from the nodes' memory, other nodes'
+memory, or storage.
 
-The newest valid state is used. An older one is used only if the newer ones are damaged, unwanted or out of reach, and an event says so.
+The newest valid state is used. An older one is used only if the newer ones are damaged, unwanted or
+out of reach, and an event says so.
 """
 
 from __future__ import annotations
@@ -17,16 +19,30 @@ from workers.policy.integrity.replicas import note_uncompared
 from workers.policy.integrity.rollback import begin_repeat, drop_abandoned
 from workers.policy.integrity.step_replay import is_doubtful_repeat, plan_repeat
 from workers.policy.integrity.verification import begin_resume, complete_incidents, judge_resume
-from workers.policy.model.actions import ChangeActiveNodes, CoordinatorAction, ReadCatalog, StageCheckpoint
+from workers.policy.model.actions import (
+    ChangeActiveNodes,
+    CoordinatorAction,
+    ReadCatalog,
+    StageCheckpoint,
+)
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
 from workers.policy.model.group_state import Generation
-from workers.policy.model.observation import GroupObservation, are_all_ranks_stopped, list_state_holders
+from workers.policy.model.observation import (
+    GroupObservation,
+    are_all_ranks_stopped,
+    list_state_holders,
+)
 from workers.policy.recovery.on_failure import find_node_failure, handle_failure, stop_ranks
 from workers.policy.recovery.state_wait import mark_state_ready
 from workers.policy.shutdown import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.snapshots.inheritance import drop_stale_snapshots, has_inherited
-from workers.policy.snapshots.restore_plan import find_state_in_memory, newest_generation, report_lost_state, skip_damaged
+from workers.policy.snapshots.restore_plan import (
+    find_state_in_memory,
+    newest_generation,
+    report_lost_state,
+    skip_damaged,
+)
 
 STORAGE_S = 60.0  # wait this long for storage that does not respond or cannot read a checkpoint
 
@@ -39,38 +55,65 @@ def decide_locating(group: Group, seen: GroupObservation, now: float) -> Transit
         return stop_ranks(group, seen, now)
     # don't wait forever for a leaving node.
     asked = list_state_holders(group, seen) if now - group.since < STOP_LIMIT_S else seen.agents
-    if any(a.status is None or not a.status.stopped or a.status.lineup not in (None, group.spec.active_nodes_hash) for a in asked):
-        return GroupDecision(group, (ChangeActiveNodes(group.spec.active_indexes),), "Regrouping", now + REPEAT_S)
+    if any(
+        a.status is None
+        or not a.status.stopped
+        or a.status.lineup not in (None, group.spec.active_nodes_hash)
+        for a in asked
+    ):
+        return GroupDecision(
+            group, (ChangeActiveNodes(group.spec.active_indexes),), "Regrouping", now + REPEAT_S
+        )
     drops = drop_stale_snapshots(group, seen)
     if drops:
         return GroupDecision(group, drops, "DroppingStaleSnapshots", now + REPEAT_S)
     newest = find_state_in_memory(group, seen)
     knows_storage = not has_inherited(group, seen)
-    if knows_storage and newest is not None and newest.step >= (group.checkpoint_step or 0) and not is_doubtful_repeat(group, newest.step):
+    if (
+        knows_storage
+        and newest is not None
+        and newest.step >= (group.checkpoint_step or 0)
+        and not is_doubtful_repeat(group, newest.step)
+    ):
         return _launch_from(group, seen, now, newest)
     if seen.refused is not None:
         return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, seen.refused)
     past = seen.run_ended
     if past is not None:
         text = f"attempt {past.attempt} had already ended when its cluster was lost: {past.message}"
-        return close_group(group.with_result(ended_at=past.at), now, past.outcome, past.reason, text)
+        return close_group(
+            group.with_result(ended_at=past.at), now, past.outcome, past.reason, text
+        )
     if seen.catalog is None:
         if now - group.since > STORAGE_S:
             return _handle_storage_outage(
-                group, seen, now, f"checkpoints cannot be listed: {seen.catalog_problem or 'storage does not respond'}"
+                group,
+                seen,
+                now,
+                "checkpoints cannot be listed: "
+                f"{seen.catalog_problem or 'storage does not respond'}",
             )
         return GroupDecision(group, (ReadCatalog(group.since),), "ReadingCatalog", now + REPEAT_S)
     return _restore_from_storage(group, seen, now, seen.catalog, newest)
 
 
 def _restore_from_storage(
-    group: Group, seen: GroupObservation, now: float, catalog: tuple[CatalogEntry, ...], newest: RestoreOrder | None
+    group: Group,
+    seen: GroupObservation,
+    now: float,
+    catalog: tuple[CatalogEntry, ...],
+    newest: RestoreOrder | None,
 ) -> Transition:
-    """Restore the newest undamaged checkpoint, unless the state in memory (``newest``) is as new."""
+    """Restore the newest undamaged checkpoint, unless the state in memory (``newest``) is
+    as new.
+    """
     barred = group.stored.barred
     left = [c for c in drop_abandoned(group, catalog) if c.url not in barred]
     sound = [c for c in left if c.problem is None or c.problem.why is not RestoreRejection.DAMAGED]
-    if newest is not None and not any(c.step > newest.step or (c.step == newest.step and is_doubtful_repeat(group, c.step)) for c in sound):
+    if newest is not None and not any(
+        c.step > newest.step or (c.step == newest.step and is_doubtful_repeat(group, c.step))
+        for c in sound
+    ):
         return _launch_from(group, seen, now, newest)
     for c in left[: left.index(sound[0])] if sound else ():
         group = skip_damaged(group, now, c)
@@ -81,17 +124,29 @@ def _restore_from_storage(
     bad = [*group.stored.excluded, *left]
     if bad:
         listed = "; ".join(f"step {c.step}: {c.problem}" for c in bad[:10])
-        message = f"no checkpoint can be restored, and starting from zero would lose all steps. {listed}"
+        message = (
+            f"no checkpoint can be restored, and starting from zero would lose all steps. {listed}"
+        )
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
     if group.spec.origin is None and any(map(group.has_abandoned, catalog)):
         return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
     committed = max([group.spec.committed_step, *(c.step for c in group.stored.checkpoints)])
     if committed:
-        where = "storage" if group.spec.origin is None or group.stored.checkpoints else f"storage of {group.spec.origin.source}"
-        message = f"the checkpoint of step {committed} is missing from {where}. Put it back and retry the job, or submit a new one"
+        where = (
+            "storage"
+            if group.spec.origin is None or group.stored.checkpoints
+            else f"storage of {group.spec.origin.source}"
+        )
+        message = (
+            f"the checkpoint of step {committed} is missing from {where}. "
+            "Put it back and retry the job, or submit a new one"
+        )
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
     if group.progress.best_step and not group.is_rolling_back:
-        text = f"there is no snapshot or checkpoint yet, so {group.progress.best_step} steps are repeated"
+        text = (
+            f"there is no snapshot or checkpoint yet, so {group.progress.best_step} steps are "
+            "repeated"
+        )
         group = group.with_event(now, EventReason.RESTORING, text)
     return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
 
@@ -102,14 +157,26 @@ def _choose_checkpoint(group: Group, found: CatalogEntry) -> Group:
     if found.base is None or not is_first_try or found.world_size != group.spec.world_size:
         return replace(group, restore=_order_for(group, found))
     group = group.with_stored(bypassed=found)
-    return replace(group, restore=RestoreOrder(Source.STORAGE, found.base.step, found.base.url, newest_step=found.step))
+    return replace(
+        group,
+        restore=RestoreOrder(
+            Source.STORAGE, found.base.step, found.base.url, newest_step=found.step
+        ),
+    )
 
 
 def _order_for(group: Group, found: CatalogEntry) -> RestoreOrder:
-    return RestoreOrder(Source.STORAGE, found.step, found.url, None if found.world_size == group.spec.world_size else found.world_size)
+    return RestoreOrder(
+        Source.STORAGE,
+        found.step,
+        found.url,
+        None if found.world_size == group.spec.world_size else found.world_size,
+    )
 
 
-def _handle_rejection(group: Group, seen: GroupObservation, now: float, found: CatalogEntry, again: CoordinatorAction) -> Transition:
+def _handle_rejection(
+    group: Group, seen: GroupObservation, now: float, found: CatalogEntry, again: CoordinatorAction
+) -> Transition:
     """Handle an undamaged checkpoint that cannot be restored now. An older one would lose steps."""
     assert found.problem is not None
     why = f"step {found.step} at {found.url}: {found.problem}"
@@ -118,7 +185,9 @@ def _handle_rejection(group: Group, seen: GroupObservation, now: float, found: C
     if found.problem.why is RestoreRejection.NO_ROOM:
         return lose_group(group, now, Reason.NO_ROOM_FOR_CHECKPOINT, why)
     if group.away_since is None:
-        remedy = "If it cannot be repaired, delete its folder, and KeepStep uses an older checkpoint"
+        remedy = (
+            "If it cannot be repaired, delete its folder, and KeepStep uses an older checkpoint"
+        )
         text = f"{why}. KeepStep keeps trying for {STORAGE_S:.0f} s. {remedy}"
         group = replace(group, away_since=now).with_event(now, EventReason.STATE_UNUSABLE, text)
     if now - (group.away_since or now) > STORAGE_S:
@@ -126,13 +195,17 @@ def _handle_rejection(group: Group, seen: GroupObservation, now: float, found: C
     return GroupDecision(group, (again,), "CheckpointUnreadable", now + REPEAT_S)
 
 
-def _handle_storage_outage(group: Group, seen: GroupObservation, now: float, why: str) -> Transition:
+def _handle_storage_outage(
+    group: Group, seen: GroupObservation, now: float, why: str
+) -> Transition:
     """Use an older state from memory if there is one. Otherwise the attempt is lost."""
     newest = find_state_in_memory(group, seen)
     if newest is None:
         return lose_group(group, now, Reason.STORAGE_UNAVAILABLE, why)
     group = group.with_event(
-        now, Reason.STORAGE_UNAVAILABLE, f"{why}. Training continues from step {newest.step} in the nodes' memory instead"
+        now,
+        Reason.STORAGE_UNAVAILABLE,
+        f"{why}. Training continues from step {newest.step} in the nodes' memory instead",
     )
     return _launch_from(group, seen, now, newest)
 
@@ -145,14 +218,25 @@ def decide_staging(group: Group, seen: GroupObservation, now: float) -> Transiti
     disturbed = _handle_disturbance(group, seen, now)
     if disturbed is not None:
         return disturbed
-    answers = {a.index: a.status.staged[url] for a in seen.agents if a.status and url in a.status.staged}
-    problem = min((p for p in answers.values() if p is not None), key=lambda p: list(RestoreRejection).index(p.why), default=None)
+    answers = {
+        a.index: a.status.staged[url] for a in seen.agents if a.status and url in a.status.staged
+    }
+    problem = min(
+        (p for p in answers.values() if p is not None),
+        key=lambda p: list(RestoreRejection).index(p.why),
+        default=None,
+    )
     is_late = now - group.since > group.spec.timeouts.start_s
     if restore.newest_step is not None:
         # Else a copy in progress would take memory.
         if is_late or (problem is not None and len(answers) == len(seen.agents)):
-            text = f"no step is repeated to verify this resume, because step {restore.step} cannot be read: {problem or 'timeout'}"
-            return group.with_event(now, EventReason.RESTORING, text).go(CoordinatorState.LOCATING, now)
+            text = (
+                f"no step is repeated to verify this resume, because step {restore.step} cannot "
+                f"be read: {problem or 'timeout'}"
+            )
+            return group.with_event(now, EventReason.RESTORING, text).go(
+                CoordinatorState.LOCATING, now
+            )
     elif problem is not None:
         found = CatalogEntry(url, restore.step, problem)
         if problem.why is not RestoreRejection.DAMAGED:
@@ -161,7 +245,12 @@ def decide_staging(group: Group, seen: GroupObservation, now: float) -> Transiti
     if len(answers) == len(seen.agents):
         return _launch_from(group, seen, now, restore)
     if is_late:
-        return _handle_storage_outage(group, seen, now, f"{url} was not read within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s")
+        return _handle_storage_outage(
+            group,
+            seen,
+            now,
+            f"{url} was not read within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s",
+        )
     return GroupDecision(group, (StageCheckpoint(url),), "ReadingCheckpoint", now + REPEAT_S)
 
 
@@ -173,14 +262,24 @@ def _launch_from(group: Group, seen: GroupObservation, now: float, restore: Rest
     group = count_lost_steps(group, restore)
     group = note_uncompared(group, seen, restore)
     recovery = group.recovery
-    if (group.generation.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == FailureCause.SICK_NODE):
+    if (group.generation.move is not None or group.unfetched) and (
+        recovery is None or recovery.incident.cause == FailureCause.SICK_NODE
+    ):
         group = group.with_event(now, EventReason.RESTORING, _moved_text(group, restore))
     elif recovery is None and restore.source == Source.STORAGE:
-        repeat = f", by way of step {restore.step} to verify the resume" if restore.newest_step else ""
-        group = group.with_event(now, EventReason.RESTORING, f"resuming from the checkpoint of step {restore.reached_step}{repeat}")
+        repeat = (
+            f", by way of step {restore.step} to verify the resume" if restore.newest_step else ""
+        )
+        group = group.with_event(
+            now,
+            EventReason.RESTORING,
+            f"resuming from the checkpoint of step {restore.reached_step}{repeat}",
+        )
     elif restore.source in (Source.MEMORY, Source.PEER) and has_inherited(group, seen):
         group = group.with_event(
-            now, EventReason.RESTORING, f"resuming from step {restore.reached_step}, which the nodes have kept in memory"
+            now,
+            EventReason.RESTORING,
+            f"resuming from step {restore.reached_step}, which the nodes have kept in memory",
         )
     group = replace(
         group.go(CoordinatorState.LAUNCHING, now),
@@ -197,19 +296,30 @@ def _moved_text(group: Group, restore: RestoreOrder) -> str:
     if group.progress.best_step is None:
         return "the script starts again, and continues from whatever it saved itself"
     lost = max(0, group.progress.best_step - restore.reached_step)
-    return f"training continues after step {restore.reached_step}, from {name_source(restore.source)}; {describe_lost_steps(group, lost)}"
+    return (
+        f"training continues after step {restore.reached_step}, "
+        f"from {name_source(restore.source)}; {describe_lost_steps(group, lost)}"
+    )
 
 
 def _handle_disturbance(group: Group, seen: GroupObservation, now: float) -> Transition | None:
-    """Handle lost agents and leftover ranks while nodes get their state. Return None if there are none."""
+    """Handle lost agents and leftover ranks while nodes get their state.
+
+    Return None if there are none.
+    """
     away = find_node_failure(group, seen, now)
     if away is not None:
         return _handle_failed_start(group, seen, now, away)
     return None if are_all_ranks_stopped(seen) else group.go(CoordinatorState.LOCATING, now)
 
 
-def _handle_failed_start(group: Group, seen: GroupObservation, now: float, away: FailureVerdict) -> GroupDecision:
-    """Handle an agent that ended before the launch. This counts as a generation, so that budgets apply."""
+def _handle_failed_start(
+    group: Group, seen: GroupObservation, now: float, away: FailureVerdict
+) -> GroupDecision:
+    """Handle an agent that ended before the launch.
+
+    This counts as a generation, so that budgets apply.
+    """
     group = group.with_generation(number=newest_generation(group, seen) + 1)
     group = replace(group, restore=None)
     return handle_failure(group, now, away)

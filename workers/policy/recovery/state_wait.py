@@ -3,8 +3,9 @@
     Launch -> FetchState -> every node has verified the step -> AllowRestore
                          -> a node cannot complete it -> StopRanks, and the next best state
 
-Older steps and leaving nodes stay until every node has the step. A step that fails is not a failure of the job: it costs no restart
-budget and blames no node. It cannot repeat, because the step is not chosen again.
+Older steps and leaving nodes stay until every node has the step. A step that fails is not a failure
+of the job: it costs no restart budget and blames no node. It cannot repeat, because the step is not
+chosen again.
 """
 
 from __future__ import annotations
@@ -18,7 +19,12 @@ from workers.policy.diagnosis.incidents import amend_incident
 from workers.policy.model.actions import AllowRestore, FetchState, StopRanks
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
 from workers.policy.model.observation import GroupObservation
-from workers.policy.recovery.on_failure import LAUNCH_S, abandon_repeat, handle_failure, launch_timeout_verdict
+from workers.policy.recovery.on_failure import (
+    LAUNCH_S,
+    abandon_repeat,
+    handle_failure,
+    launch_timeout_verdict,
+)
 
 
 def await_state(group: Group, seen: GroupObservation, now: float) -> Transition | None:
@@ -27,51 +33,94 @@ def await_state(group: Group, seen: GroupObservation, now: float) -> Transition 
     restore = group.restore
     if restore is None or not restore.pending:
         return _allow_restore(group, now) if waiting else None
-    problem = next((f"node {group.place(index).label}: {fetch.problem}" for index, fetch in waiting.items() if fetch.problem), None)
-    if problem is None and all(a.status for a in seen.agents) and all(fetch.done for fetch in waiting.values()):
-        return mark_state_ready(_say_source(group, restore, any(fetch.from_peers for fetch in waiting.values()), now))
+    problem = next(
+        (
+            f"node {group.place(index).label}: {fetch.problem}"
+            for index, fetch in waiting.items()
+            if fetch.problem
+        ),
+        None,
+    )
+    if (
+        problem is None
+        and all(a.status for a in seen.agents)
+        and all(fetch.done for fetch in waiting.values())
+    ):
+        return mark_state_ready(
+            _say_source(group, restore, any(fetch.from_peers for fetch in waiting.values()), now)
+        )
     if problem is None and now - group.since <= group.spec.timeouts.start_s:
-        return GroupDecision(group, (FetchState(group.generation.number),), "FetchingState", now + REPEAT_S)
+        return GroupDecision(
+            group, (FetchState(group.generation.number),), "FetchingState", now + REPEAT_S
+        )
     problem = problem or f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
     if restore.newest_step is not None:
         return abandon_repeat(group, now, problem)
     # The new node may be at fault, and the holder can still write a checkpoint.
     if group.depends_on_holder:
-        text = f"the replacement could not get the copy of step {restore.step}, so its holder writes it to storage: {problem}"
-        return group.with_event(now, EventReason.STATE_UNUSABLE, text).go(CoordinatorState.SAVING, now)
-    text = f"step {restore.step} cannot be restored from the nodes' memory, so the ranks restart from the next best state: {problem}"
+        text = (
+            f"the replacement could not get the copy of step {restore.step}, "
+            f"so its holder writes it to storage: {problem}"
+        )
+        return group.with_event(now, EventReason.STATE_UNUSABLE, text).go(
+            CoordinatorState.SAVING, now
+        )
+    text = (
+        f"step {restore.step} cannot be restored from the nodes' memory, "
+        f"so the ranks restart from the next best state: {problem}"
+    )
     group = replace(
         group.with_event(now, EventReason.STATE_UNUSABLE, text).go(CoordinatorState.STOPPING, now),
         unfetched=(*group.unfetched, restore.step),
     )
-    return GroupDecision(group, (StopRanks(group.generation.number),), "StateUnusable", now + REPEAT_S)
+    return GroupDecision(
+        group, (StopRanks(group.generation.number),), "StateUnusable", now + REPEAT_S
+    )
 
 
 def is_awaiting_state(group: Group, seen: GroupObservation) -> bool:
-    """Return whether some ranks may not read their state yet. They would not follow SIGTERM either."""
-    return group.fetching or (group.stage is CoordinatorState.TRAINING and any(a.status and a.status.fetch for a in seen.agents))
+    """Return whether some ranks may not read their state yet.
+
+    They would not follow SIGTERM either.
+    """
+    return group.fetching or (
+        group.stage is CoordinatorState.TRAINING
+        and any(a.status and a.status.fetch for a in seen.agents)
+    )
 
 
 def _allow_restore(group: Group, now: float) -> GroupDecision:
     # Waiting ranks are never taken for a hang.
     if now - group.since > group.spec.timeouts.start_s + LAUNCH_S:
         return handle_failure(group, now, launch_timeout_verdict(now))
-    return GroupDecision(group, (AllowRestore(group.generation.number),), "AllowingRestore", now + REPEAT_S)
+    return GroupDecision(
+        group, (AllowRestore(group.generation.number),), "AllowingRestore", now + REPEAT_S
+    )
 
 
 def mark_state_ready(group: Group) -> Group:
     """Note that every node has the state of ``group.restore``, and let leaving nodes go."""
-    group = group.with_membership(leaving=(), retired=(*group.membership.retired, *group.membership.leaving))
+    group = group.with_membership(
+        leaving=(), retired=(*group.membership.retired, *group.membership.leaving)
+    )
     restore = group.restore and replace(group.restore, pending=False)
-    return replace(group, restore=restore, unfetched=(), checkpointing=group.checkpointing.without_last_tries())
+    return replace(
+        group, restore=restore, unfetched=(), checkpointing=group.checkpointing.without_last_tries()
+    )
 
 
 def _say_source(group: Group, restore: RestoreOrder, from_peers: bool, now: float) -> Group:
     if restore.source is Source.PEER:
-        return group.with_event(now, EventReason.RESTORING, f"restored missing parts of step {restore.step} from other nodes' memory")
+        return group.with_event(
+            now,
+            EventReason.RESTORING,
+            f"restored missing parts of step {restore.step} from other nodes' memory",
+        )
     if not from_peers:
         return group
     if group.recovery is not None and group.recovery.incident.restored_from is Source.MEMORY:
         group = amend_incident(group, restored_from=Source.PEER)
     text = f"replaced damaged parts of step {restore.step} from other nodes' memory"
-    return replace(group, restore=replace(restore, source=Source.PEER)).with_event(now, EventReason.RESTORING, text)
+    return replace(group, restore=replace(restore, source=Source.PEER)).with_event(
+        now, EventReason.RESTORING, text
+    )

@@ -1,6 +1,7 @@
-"""PURE: lets a group wait for storage that gives errors, hangs, is full or is not mounted. The nodes' probes say so, never an error's text.
+"""PURE: lets a group wait for storage that gives errors, hangs, is full or is not mounted.
 
-A wait costs no budget and blames no node. Ranks need only a readable folder to restart, unless they have failed while it took no writes.
+The nodes' probes say so, never an error's text. A wait costs no budget and blames no node. Ranks
+need only a readable folder to restart, unless they have failed while it took no writes.
 ``checkpointing`` begins the wait for a final checkpoint.
 """
 
@@ -17,7 +18,12 @@ from workers.policy.model.actions import StopRanks
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
 from workers.policy.model.group_state import RecoveryProgress
-from workers.policy.model.observation import GroupObservation, are_all_ranks_stopped, find_storage_problem, list_lost_agents
+from workers.policy.model.observation import (
+    GroupObservation,
+    are_all_ranks_stopped,
+    find_storage_problem,
+    list_lost_agents,
+)
 from workers.policy.recovery.on_failure import handle_unready_nodes, list_unready_agents
 from workers.policy.shutdown import lose_group
 from workers.policy.snapshots.restore_plan import find_state_in_memory
@@ -28,35 +34,57 @@ _BEFORE_RANKS = (CoordinatorState.WARMING, CoordinatorState.STOPPING, Coordinato
 _NEVER_STORAGE = (FailureCause.HARDWARE, FailureCause.OOM_KILLED)
 
 
-def blame_storage(group: Group, seen: GroupObservation, now: float, verdict: FailureVerdict) -> Transition | None:
-    """Stop the ranks without a charge if they have failed or hung while their storage fails. None: the verdict stands."""
+def blame_storage(
+    group: Group, seen: GroupObservation, now: float, verdict: FailureVerdict
+) -> Transition | None:
+    """Stop the ranks without a charge if they have failed or hung while their storage fails.
+
+    None: the verdict stands.
+    """
     has_exited = bool(verdict.exit_code)
-    if verdict.from_outside or verdict.cause in _NEVER_STORAGE or not (has_exited or verdict.cause == FailureCause.HANG):
+    if (
+        verdict.from_outside
+        or verdict.cause in _NEVER_STORAGE
+        or not (has_exited or verdict.cause == FailureCause.HANG)
+    ):
         return None
     problem = find_storage_problem(group, seen, needs_writes=has_exited)
     if problem is None:
-        is_probing = any(a.status and a.status.storage.is_probing and a.missing_since is None for a in seen.agents)
+        is_probing = any(
+            a.status and a.status.storage.is_probing and a.missing_since is None
+            for a in seen.agents
+        )
         return GroupDecision(group, (), "ProbingStorage", now + REPEAT_S) if is_probing else None
     if group.recovery is None:
         evidence = f"{verdict.evidence}, while {problem}"
         excused = FailureVerdict(
-            FailureClass.INFRASTRUCTURE, FailureCause.STORAGE_UNAVAILABLE, None, evidence, "storage", verdict.at, verdict.excerpt
+            FailureClass.INFRASTRUCTURE,
+            FailureCause.STORAGE_UNAVAILABLE,
+            None,
+            evidence,
+            "storage",
+            verdict.at,
+            verdict.excerpt,
         )
         incident = new_incident(group, excused, None, now)
-        group = replace(put_incident(group, incident), recovery=RecoveryProgress(incident, now)).with_event(
-            now, EventReason.FAILURE, incident.message
-        )
+        group = replace(
+            put_incident(group, incident), recovery=RecoveryProgress(incident, now)
+        ).with_event(now, EventReason.FAILURE, incident.message)
     group = group.stop_training(CoordinatorState.STOPPING, now)
     return group.waiting_for_storage(now, problem, needs_writes=has_exited)
 
 
 def await_storage(group: Group, seen: GroupObservation, now: float) -> Transition | None:
-    """Hold back the next generation while a node cannot use the storage. None: the stage's own rule decides."""
+    """Hold back the next generation while a node cannot use the storage.
+
+    None: the stage's own rule decides.
+    """
     wait = group.storage_wait
     if list_lost_agents(seen, now):
         return None
     is_held = group.stage in _BEFORE_RANKS or (
-        group.stage in (CoordinatorState.SAVING, CoordinatorState.FINISHING) and are_all_ranks_stopped(seen)
+        group.stage in (CoordinatorState.SAVING, CoordinatorState.FINISHING)
+        and are_all_ranks_stopped(seen)
     )
     if wait is not None and is_held and now - group.since > RENEW_S:
         return replace(group, since=now)
@@ -64,30 +92,63 @@ def await_storage(group: Group, seen: GroupObservation, now: float) -> Transitio
         return None
     problem = find_storage_problem(group, seen, needs_writes=wait is not None and wait.needs_writes)
     if problem is None:
-        return None if wait is None else replace(group, storage_wait=None, checkpointing=replace(group.checkpointing, retry_at=0.0))
+        return (
+            None
+            if wait is None
+            else replace(
+                group, storage_wait=None, checkpointing=replace(group.checkpointing, retry_at=0.0)
+            )
+        )
     if group.stage is CoordinatorState.LAUNCHING:  # some nodes may have started their ranks
         return group.go(CoordinatorState.STOPPING, now)
     if wait is None:
         if group.recovery is not None and not group.recovery.incident.hint:
             group = amend_incident(group, hint="the restart had to wait for the storage")
         return group.waiting_for_storage(now, problem)
-    is_stopped = are_all_ranks_stopped(seen) and all(a.status and a.status.fenced >= group.generation.number for a in seen.agents)
-    if is_stopped and now - wait.since > FREE_NODES_S and (freed := _free_nodes(group, seen, now, problem)):
+    is_stopped = are_all_ranks_stopped(seen) and all(
+        a.status and a.status.fenced >= group.generation.number for a in seen.agents
+    )
+    if (
+        is_stopped
+        and now - wait.since > FREE_NODES_S
+        and (freed := _free_nodes(group, seen, now, problem))
+    ):
         return freed
-    return GroupDecision(group, () if is_stopped else (StopRanks(group.generation.number),), "WaitingForStorage", now + REPEAT_S)
+    return GroupDecision(
+        group,
+        () if is_stopped else (StopRanks(group.generation.number),),
+        "WaitingForStorage",
+        now + REPEAT_S,
+    )
 
 
-def _free_nodes(group: Group, seen: GroupObservation, now: float, problem: str) -> GroupDecision | None:
+def _free_nodes(
+    group: Group, seen: GroupObservation, now: float, problem: str
+) -> GroupDecision | None:
     """End the attempt, unless that would lose the state in memory."""
     newest = find_state_in_memory(group, seen)
-    is_stored = newest is None or newest.step <= (group.checkpoint_step or group.spec.committed_step)
+    is_stored = newest is None or newest.step <= (
+        group.checkpoint_step or group.spec.committed_step
+    )
     if not (is_stored or nodes_without_storage(group, seen)):
         return None
     group = replace(group, storage_wait=None)
     if (
-        group.first and group.stage is CoordinatorState.WARMING and 0 < len(list_unready_agents(seen)) < len(seen.agents)
+        group.first
+        and group.stage is CoordinatorState.WARMING
+        and 0 < len(list_unready_agents(seen)) < len(seen.agents)
     ):  # so the node is at fault
         return handle_unready_nodes(
-            group, seen, now, FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.CANNOT_START, None, problem, "storage", now)
+            group,
+            seen,
+            now,
+            FailureVerdict(
+                FailureClass.INFRASTRUCTURE,
+                FailureCause.CANNOT_START,
+                None,
+                problem,
+                "storage",
+                now,
+            ),
         )
     return lose_group(group, now, Reason.STORAGE_UNAVAILABLE, problem, saves=True)

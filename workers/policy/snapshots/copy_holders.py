@@ -1,10 +1,12 @@
 """PURE: keeps track of the copy holder of a job that trains on one node.
 
-    granted by the server -> holder -> its copy is needed: leaving -> retired -> released
-                                    -> withdrawn or failed, and the training node has answered since: retired
+    granted by the server -> holder
+        |-> its copy is needed: leaving -> retired -> released
+        `-> withdrawn or failed, and the training node has answered since: retired
 
-No restart waits for a holder or counts on its copy, unless it is leaving. A holder with discarded steps is retired with them.
-A silent one leaves only if the job would otherwise go back to storage. The server writes the events about holders that come and go.
+No restart waits for a holder or counts on its copy, unless it is leaving. A holder with discarded
+steps is retired with them. A silent one leaves only if the job would otherwise go back to storage.
+The server writes the events about holders that come and go.
 """
 
 from __future__ import annotations
@@ -16,7 +18,12 @@ from workers.contract.agent_messages import CopyStatus
 from workers.contract.messages import NodePlace, RankReport
 from workers.policy.model.actions import SendCopies
 from workers.policy.model.group import CoordinatorState, Group
-from workers.policy.model.observation import AgentObservation, GroupObservation, are_all_ranks_stopped, list_lost_agents
+from workers.policy.model.observation import (
+    AgentObservation,
+    GroupObservation,
+    are_all_ranks_stopped,
+    list_lost_agents,
+)
 from workers.policy.snapshots.restore_plan import find_state_in_memory
 
 TRAINED_S = 20.0  # shorter jobs need no copy
@@ -30,11 +37,18 @@ CALM_S = 2 * LONGEST_SHUN_S  # without a failure, before the doubling starts ove
 MIB = 1 << 20
 _ENDS = (CoordinatorState.CLOSING, CoordinatorState.ENDED)
 _SAVES = (CoordinatorState.SAVING, CoordinatorState.FINISHING)
-_CHOOSES_STATE = (CoordinatorState.STOPPING, CoordinatorState.WARMING, CoordinatorState.LOCATING, *_SAVES)
+_CHOOSES_STATE = (
+    CoordinatorState.STOPPING,
+    CoordinatorState.WARMING,
+    CoordinatorState.LOCATING,
+    *_SAVES,
+)
 
 
 def update_copy_holder(group: Group, seen: GroupObservation, now: float) -> Group:
-    """Follow the grant and the holder's health, and let the holder hand over its copy when the job needs it."""
+    """Follow the grant and the holder's health, and let the holder hand over its copy when the job
+    needs it.
+    """
     group = _follow_grant(group, seen, now)
     holder = group.membership.copy.holder
     if holder is None:
@@ -46,15 +60,21 @@ def update_copy_holder(group: Group, seen: GroupObservation, now: float) -> Grou
     if group.membership.needs_copy:
         return group
     if _is_needed(group, seen, agent, now):
-        return replace(group.with_membership(leaving=(*group.membership.leaving, holder)), unfetched=()).with_copy(is_usable=False)
+        return replace(
+            group.with_membership(leaving=(*group.membership.leaving, holder)), unfetched=()
+        ).with_copy(is_usable=False)
     is_dismissed = group.membership.copy.must_go and _has_stopped_sending(seen)
     if is_dismissed or group.membership.lost or group.membership.is_untried:
         return _retire(group, now)
     return _measure(group, seen, now)
 
 
-def direct_copies(group: Group, seen: GroupObservation, now: float) -> tuple[Group, tuple[SendCopies, ...]]:
-    """After a decision, retire a holder whose copy must never be used, and tell the training node where to send."""
+def direct_copies(
+    group: Group, seen: GroupObservation, now: float
+) -> tuple[Group, tuple[SendCopies, ...]]:
+    """After a decision, retire a holder whose copy must never be used, and tell the training node
+    where to send.
+    """
     holder = group.membership.copy.holder
     target = None
     if holder in group.membership.retired:
@@ -70,14 +90,21 @@ def direct_copies(group: Group, seen: GroupObservation, now: float) -> tuple[Gro
 
 
 def correct_safe_steps(group: Group, ranks: tuple[RankReport, ...]) -> tuple[RankReport, ...]:
-    """The training node knows what its holder has confirmed, but not whether that one is still there."""
+    """The training node knows what its holder has confirmed, but not whether that one is still
+    there.
+    """
     if len(group.spec.nodes) > 1 or group.membership.copy.is_usable:
         return ranks
-    return tuple(replace(rank, safe=replace(rank.safe, on_peers=0)) if rank.safe else rank for rank in ranks)
+    return tuple(
+        replace(rank, safe=replace(rank.safe, on_peers=0)) if rank.safe else rank for rank in ranks
+    )
 
 
 def _find_agent(holder: NodePlace, seen: GroupObservation) -> AgentObservation:
-    return next((agent for agent in seen.others if agent.index == holder.index), AgentObservation(holder.index, None))
+    return next(
+        (agent for agent in seen.others if agent.index == holder.index),
+        AgentObservation(holder.index, None),
+    )
 
 
 def _copy_of(agent: AgentObservation) -> CopyStatus:
@@ -85,11 +112,17 @@ def _copy_of(agent: AgentObservation) -> CopyStatus:
 
 
 def _responds(agent: AgentObservation) -> bool:
-    return agent.status is not None and agent.missing_since is None and not (agent.died or agent.node_lost)
+    return (
+        agent.status is not None
+        and agent.missing_since is None
+        and not (agent.died or agent.node_lost)
+    )
 
 
 def _has_stopped_sending(seen: GroupObservation) -> bool:
-    """That answer shows that the training node has outlived the dismissal, so the copy is not the last good state."""
+    """That answer shows that the training node has outlived the dismissal, so the copy is not the
+    last good state.
+    """
     return all(_responds(agent) and _copy_of(agent).to is None for agent in seen.agents)
 
 
@@ -98,14 +131,25 @@ def _follow_grant(group: Group, seen: GroupObservation, now: float) -> Group:
     granted = seen.grant.copy_holder if seen.grant else copy.granted
     if granted is not None and granted.index >= group.membership.next_index:
         group = group.with_membership(next_index=granted.index + 1)
-    return group.with_copy(granted=granted, failed={node: until for node, until in copy.failed.items() if until > now})
+    return group.with_copy(
+        granted=granted, failed={node: until for node, until in copy.failed.items() if until > now}
+    )
 
 
 def _measure(group: Group, seen: GroupObservation, now: float) -> Group:
-    """Note how much memory a holder needs. It never shrinks, so that a restart does not end the copy."""
+    """Note how much memory a holder needs.
+
+    It never shrinks, so that a restart does not end the copy.
+    """
     is_young = group.started_at is None or now - group.started_at < TRAINED_S
     is_changing = bool(group.membership.lost) or group.membership.is_untried or group.stage in _ENDS
-    if len(group.spec.nodes) > 1 or group.spec.trial or is_young or is_changing or _is_barred(group, group.progress.best_step or 0):
+    if (
+        len(group.spec.nodes) > 1
+        or group.spec.trial
+        or is_young
+        or is_changing
+        or _is_barred(group, group.progress.best_step or 0)
+    ):
         return group.with_copy(bytes=0)
     size = max((_copy_of(agent).bytes for agent in seen.agents), default=0)
     return group.with_copy(bytes=max(group.membership.copy.bytes, -(-2 * size // MIB) * MIB))
@@ -119,7 +163,9 @@ def _appoint(group: Group) -> Group:
     return group.with_copy(holder=copy.granted, indexes=unreleased | {copy.granted.index})
 
 
-def _judge_holder(group: Group, seen: GroupObservation, holder: NodePlace, agent: AgentObservation, now: float) -> Group:
+def _judge_holder(
+    group: Group, seen: GroupObservation, holder: NodePlace, agent: AgentObservation, now: float
+) -> Group:
     copy = group.membership.copy
     status = agent.status
     is_urgent = _copy_of(agent).problem is not None or holder.node_id in seen.shutdowns
@@ -129,15 +175,21 @@ def _judge_holder(group: Group, seen: GroupObservation, holder: NodePlace, agent
     if has_failed and not copy.must_go:
         failures = copy.failures if now - copy.failed_at < CALM_S else 0
         until = now + min(LONGEST_SHUN_S, SHUN_S * 2 ** min(failures, 10))
-        group = group.with_copy(failed=copy.failed | {holder.node_id: until}, failures=failures + 1, failed_at=now)
+        group = group.with_copy(
+            failed=copy.failed | {holder.node_id: until}, failures=failures + 1, failed_at=now
+        )
         if problem is not None:
             group = group.with_event(
-                now, EventReason.NODES_CHANGING, f"node {holder.label} cannot keep a copy of the job's state: {problem}"
+                now,
+                EventReason.NODES_CHANGING,
+                f"node {holder.label} cannot keep a copy of the job's state: {problem}",
             )
     must_go = copy.must_go or has_failed or copy.granted != holder
     has_step = _copy_of(agent).step > 0 if status else copy.has_step
     is_usable = has_step and _responds(agent) and not (must_go or group.membership.needs_copy)
-    return group.with_copy(must_go=must_go, is_urgent=is_urgent, has_step=has_step, is_usable=is_usable)
+    return group.with_copy(
+        must_go=must_go, is_urgent=is_urgent, has_step=has_step, is_usable=is_usable
+    )
 
 
 def _find_problem(seen: GroupObservation, holder: AgentObservation) -> str | None:
@@ -158,7 +210,11 @@ def _is_needed(group: Group, seen: GroupObservation, agent: AgentObservation, no
         return False
     stored = group.checkpoint_step or 0
     if not _responds(agent):
-        return are_all_ranks_stopped(seen) and stored < (group.progress.best_step or 0) and _find_own_step(group, seen) < max(stored, 1)
+        return (
+            are_all_ranks_stopped(seen)
+            and stored < (group.progress.best_step or 0)
+            and _find_own_step(group, seen) < max(stored, 1)
+        )
     if list_lost_agents(seen, now):
         return group.stage in _SAVES or group.membership.is_untried
     if group.membership.is_untried or not are_all_ranks_stopped(seen):
@@ -177,13 +233,20 @@ def _is_barred(group: Group, step: int) -> bool:
 
 
 def _is_discarded(group: Group, step: int) -> bool:
-    goes_back = group.stage is CoordinatorState.LAUNCHING and group.restore is not None and group.restore.reached_step < step
+    goes_back = (
+        group.stage is CoordinatorState.LAUNCHING
+        and group.restore is not None
+        and group.restore.reached_step < step
+    )
     return goes_back or _is_barred(group, step or group.progress.best_step or 0)
 
 
 def _retire(group: Group, now: float) -> Group:
     assert group.membership.copy.holder is not None
-    return _forget(group.with_membership(retired=(*group.membership.retired, group.membership.copy.holder)), now)
+    return _forget(
+        group.with_membership(retired=(*group.membership.retired, group.membership.copy.holder)),
+        now,
+    )
 
 
 def _forget(group: Group, now: float) -> Group:
@@ -191,11 +254,22 @@ def _forget(group: Group, now: float) -> Group:
     copy = group.membership.copy
     assert copy.holder is not None
     is_unrestored = bool(group.membership.lost) or (
-        group.membership.is_untried and group.stage in _CHOOSES_STATE and not group.membership.leaving
+        group.membership.is_untried
+        and group.stage in _CHOOSES_STATE
+        and not group.membership.leaving
     )
     if copy.has_step and is_unrestored and group.may_hold_state and group.stage not in _ENDS:
         stored = group.checkpoint_step or group.spec.committed_step
-        instead = f"the checkpoint of step {stored}" if stored else "its start, because it has no checkpoint yet"
-        text = f"the job has lost both its node and the copy of its state on node {copy.holder.label}, so it goes back to {instead}"
+        instead = (
+            f"the checkpoint of step {stored}"
+            if stored
+            else "its start, because it has no checkpoint yet"
+        )
+        text = (
+            "the job has lost both its node and the copy of its state on node "
+            f"{copy.holder.label}, so it goes back to {instead}"
+        )
         group = group.with_event(now, EventReason.STATE_UNUSABLE, text)
-    return group.with_copy(holder=None, must_go=False, is_urgent=False, has_step=False, is_usable=False)
+    return group.with_copy(
+        holder=None, must_go=False, is_urgent=False, has_step=False, is_usable=False
+    )

@@ -1,8 +1,9 @@
-"""PURE: decides which of the snapshots that nodes inherit from lost attempts belong to the job's newest history.
+"""PURE: decides which of the snapshots that nodes inherit from lost attempts belong to the job's
+newest history.
 
-A step number does not identify a state: after a rollback, the job trains the same steps again. So each node reports its
-``SnapshotLineage``. The newest one wins. A node that missed only that restart keeps the steps up to the restored one. Any other node keeps
-nothing.
+A step number does not identify a state: after a rollback, the job trains the same steps again. So
+each node reports its ``SnapshotLineage``. The newest one wins. A node that missed only that restart
+keeps the steps up to the restored one. Any other node keeps nothing.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ def list_lineages(seen: GroupObservation) -> list[SnapshotLineage]:
 
 
 def has_inherited(group: Group, seen: GroupObservation) -> bool:
-    """Return whether a node's snapshots are from an earlier attempt. Storage may then have a newer state, or the job's outcome."""
+    """Return whether a node's snapshots are from an earlier attempt.
+
+    Storage may then have a newer state, or the job's outcome.
+    """
     return any(lineage.generation[0] < group.spec.attempt for lineage in list_lineages(seen))
 
 
@@ -32,13 +36,22 @@ def drop_stale_snapshots(group: Group, seen: GroupObservation) -> tuple[DropSnap
     if newest.generation[0] < group.spec.attempt and newest.generation < _oldest_valid(group, seen):
         return tuple(DropSnapshots(stale, None) for stale in generations)
     parents = {lineage.parent for lineage in found if lineage.generation == newest.generation}
-    return tuple(DropSnapshots(stale, newest if stale in parents else None) for stale in generations[:-1])
+    return tuple(
+        DropSnapshots(stale, newest if stale in parents else None) for stale in generations[:-1]
+    )
 
 
 def _oldest_valid(group: Group, seen: GroupObservation) -> GenerationId:
-    """Return the first generation that no other has followed and no rollback has ended, as far as the server and storage know."""
+    """Return the first generation that no other has followed and no rollback has ended, as far as
+    the server and storage know.
+    """
     # Not those that the job started from.
     own = [found for found in seen.catalog or () if f"/{group.spec.job_id}/" in found.url]
-    stored = [(found.attempt, found.generation + 1 if found.abandoned else found.generation) for found in own]
-    after_rollbacks = [(rollback.attempt, rollback.generation + 1) for rollback in group.protection.rollbacks]
+    stored = [
+        (found.attempt, found.generation + 1 if found.abandoned else found.generation)
+        for found in own
+    ]
+    after_rollbacks = [
+        (rollback.attempt, rollback.generation + 1) for rollback in group.protection.rollbacks
+    ]
     return max([group.spec.inherits or (0, 0), seen.after_rollbacks, *stored, *after_rollbacks])

@@ -1,9 +1,12 @@
-"""PURE: finds the newest step that the nodes' memory can restore, plans who fetches what, and skips unusable checkpoints.
+"""PURE: finds the newest step that the nodes' memory can restore, plans who fetches what, and skips
+unusable checkpoints.
 
-A step is usable if each rank's own part is on some node or can be rebuilt from parity, and some node has each part of the shared arrays.
-Every node splits shared arrays over its ranks in the same way, so ranks with the same local rank hold the same part. After a resize,
-each node keeps a share of the old ranks.
-Unverified parts count as sound. ``workers.policy.recovery.state_wait`` handles the case that they are not.
+A step is usable if each rank's own part is on some node or can be rebuilt from parity, and some
+node has each part of the shared arrays. Every node splits shared arrays over its ranks in the same
+way, so ranks with the same local rank hold the same part. After a resize, each node keeps a share
+of the old ranks.
+Unverified parts count as sound. ``workers.policy.recovery.state_wait`` handles the case that they
+are not.
 """
 
 from __future__ import annotations
@@ -27,7 +30,11 @@ from workers.contract.agent_messages import (
     SnapshotHolder,
 )
 from workers.policy.model.group import Group
-from workers.policy.model.observation import GroupObservation, list_checkpoint_writers, list_state_holders
+from workers.policy.model.observation import (
+    GroupObservation,
+    list_checkpoint_writers,
+    list_state_holders,
+)
 
 # A node, and the ranks that one of its parity files covers, by stripe.
 ParityCoverage = tuple[PeerAddress, tuple[int | None, ...]]
@@ -37,46 +44,73 @@ SOURCES = 4  # nodes to try for one part
 NAMED_RANGES = 8  # of ranks, in a message
 
 
-def find_state_in_memory(group: Group, seen: GroupObservation, unusable: tuple[int, ...] = ()) -> RestoreOrder | None:
-    """Return the newest state that the nodes' memory can restore, apart from the steps ``unusable``."""
-    found = {key: parts for key, parts in _locate_parts(group, seen).items() if key[0] not in unusable}
+def find_state_in_memory(
+    group: Group, seen: GroupObservation, unusable: tuple[int, ...] = ()
+) -> RestoreOrder | None:
+    """Return the newest state that the nodes' memory can restore, apart from the steps
+    ``unusable``.
+    """
+    found = {
+        key: parts for key, parts in _locate_parts(group, seen).items() if key[0] not in unusable
+    }
     ours = group.spec.world_size
     for step, world_size in sorted(found, key=lambda key: (key[0], key[1] == ours), reverse=True):
         parts = found[step, world_size]
         if len(parts.whole) == ours and not (parts.unverified and step in group.unfetched):
             return RestoreOrder(Source.MEMORY, step, pending=parts.unverified)
         if step not in group.unfetched and not _find_missing_ranks(group, parts, world_size):
-            return RestoreOrder(Source.PEER, step, world_size=None if world_size == ours else world_size, pending=True)
+            return RestoreOrder(
+                Source.PEER,
+                step,
+                world_size=None if world_size == ours else world_size,
+                pending=True,
+            )
     return None
 
 
-def find_older_states(group: Group, seen: GroupObservation, newest: RestoreOrder) -> dict[int, RestoreOrder]:
+def find_older_states(
+    group: Group, seen: GroupObservation, newest: RestoreOrder
+) -> dict[int, RestoreOrder]:
     """Return the older states that fit into the ranks' slots beside ``newest``, by step.
 
-    Each rank must have both in its slots, or nothing at all. Otherwise fetching one could overwrite the other."""
+    Each rank must have both in its slots, or nothing at all. Otherwise fetching one could overwrite
+    the other.
+    """
     found = _locate_parts(group, seen)
     ours = group.spec.world_size
-    occupied = {held.rank for agent in seen.agents if agent.status for held in agent.status.holdings}
+    occupied = {
+        held.rank for agent in seen.agents if agent.status for held in agent.status.holdings
+    }
     if group.unfetched or found[newest.step, ours].whole != occupied:
         return {}
     return {
         step: replace(newest, step=step, pending=newest.pending or parts.unverified)
         for (step, world_size), parts in found.items()
-        if world_size == ours and step < newest.step and parts.whole == occupied and not _find_missing_ranks(group, parts, ours)
+        if world_size == ours
+        and step < newest.step
+        and parts.whole == occupied
+        and not _find_missing_ranks(group, parts, ours)
     }
 
 
 def is_in_all_slots(group: Group, seen: GroupObservation, step: int) -> bool:
-    return len(_locate_parts(group, seen)[step, group.spec.world_size].whole) == group.spec.world_size
+    return (
+        len(_locate_parts(group, seen)[step, group.spec.world_size].whole) == group.spec.world_size
+    )
 
 
 def plan_fetches(group: Group, seen: GroupObservation) -> dict[int, tuple[FetchPlan, ...]]:
-    """Return the snapshots that each node needs, with their sources. Leaves out the nodes that are done."""
+    """Return the snapshots that each node needs, with their sources.
+
+    Leaves out the nodes that are done.
+    """
     restore = group.restore
     spec = group.spec
     if restore is None or not restore.pending:
         return {}
-    nodes = [a.index for a in seen.agents if a.status and a.status.fetch and not a.status.fetch.done]
+    nodes = [
+        a.index for a in seen.agents if a.status and a.status.fetch and not a.status.fetch.done
+    ]
     world_size = restore.world_size or spec.world_size
     per_node = spec.resources.processes_per_node
     lineup = spec.active_indexes
@@ -85,29 +119,51 @@ def plan_fetches(group: Group, seen: GroupObservation) -> dict[int, tuple[FetchP
     if restore.world_size is not None:
         every = [fetch(rank) for rank in range(world_size)]
         shares = _shares(group, seen, restore.step, world_size)
-        return {node: tuple(every[r] if whole else replace(every[r], shared=()) for r, whole in shares[node].items()) for node in nodes}
+        return {
+            node: tuple(
+                every[r] if whole else replace(every[r], shared=())
+                for r, whole in shares[node].items()
+            )
+            for node in nodes
+        }
     first = {node: position * per_node for position, node in enumerate(lineup)}
-    plan = {node: tuple(map(fetch, range(first[node], min(first[node] + per_node, world_size)))) for node in nodes}
+    plan = {
+        node: tuple(map(fetch, range(first[node], min(first[node] + per_node, world_size))))
+        for node in nodes
+    }
     if restore.newest_step is None:
         return plan
     newest = _sources(group, seen, found[restore.newest_step, world_size], world_size)
-    return {node: (*(replace(newest(each.rank), is_newest=True) for each in older), *older) for node, older in plan.items()}
+    return {
+        node: (*(replace(newest(each.rank), is_newest=True) for each in older), *older)
+        for node, older in plan.items()
+    }
 
 
 def plan_repairs(group: Group, seen: GroupObservation, step: int) -> tuple[ShareRepair, ...]:
-    """Return who fetches what before a checkpoint of ``step`` can be written. The nodes in ``seen`` stand in for the others, in turn."""
+    """Return who fetches what before a checkpoint of ``step`` can be written.
+
+    The nodes in ``seen`` stand in for the others, in turn.
+    """
     spec = group.spec
     present = dict.fromkeys(agent.index for agent in list_checkpoint_writers(group, seen))
     parts = _locate_parts(group, seen)[step, spec.world_size]
-    lacking = {node: ranks for node in spec.active_indexes if (ranks := [rank for rank in spec.ranks_on(node) if rank not in parts.whole])}
+    lacking = {
+        node: ranks
+        for node in spec.active_indexes
+        if (ranks := [rank for rank in spec.ranks_on(node) if rank not in parts.whole])
+    }
     fetch = _sources(group, seen, parts, spec.world_size)
     stand_ins = cycle(present)
     return tuple(
-        ShareRepair(node, node if node in present else next(stand_ins), tuple(map(fetch, ranks))) for node, ranks in lacking.items()
+        ShareRepair(node, node if node in present else next(stand_ins), tuple(map(fetch, ranks)))
+        for node, ranks in lacking.items()
     )
 
 
-def _sources(group: Group, seen: GroupObservation, parts: _PartLocations, world_size: int) -> Callable[[int], FetchPlan]:
+def _sources(
+    group: Group, seen: GroupObservation, parts: _PartLocations, world_size: int
+) -> Callable[[int], FetchPlan]:
     """Return a function that lists the sources of a rank's snapshot."""
     per_node = group.spec.resources.processes_per_node
     lineup = group.spec.active_indexes
@@ -118,54 +174,106 @@ def _sources(group: Group, seen: GroupObservation, parts: _PartLocations, world_
 
     def fetch(rank: int) -> FetchPlan:
         position, local = divmod(rank, per_node)
-        shared = replicas[local].nearest(lineup[position % len(lineup)]) if local in replicas else ()
+        shared = (
+            replicas[local].nearest(lineup[position % len(lineup)]) if local in replicas else ()
+        )
         if rank in parts.repairable:  # its own slot cannot repair itself
-            shared = tuple(holder for holder in shared if (holder.node, holder.rank) != (lineup[position], rank))
-        return FetchPlan(rank, (*parts.own.get(rank, ()), *([rebuilt[rank]] if rank in rebuilt else ())), shared)
+            shared = tuple(
+                holder
+                for holder in shared
+                if (holder.node, holder.rank) != (lineup[position], rank)
+            )
+        return FetchPlan(
+            rank, (*parts.own.get(rank, ()), *([rebuilt[rank]] if rank in rebuilt else ())), shared
+        )
 
     return fetch
 
 
-def _shares(group: Group, seen: GroupObservation, step: int, world_size: int) -> dict[int, dict[int, bool]]:
-    """Return the old ranks that each node keeps in a resize, and for each whether it keeps the shared part too.
+def _shares(
+    group: Group, seen: GroupObservation, step: int, world_size: int
+) -> dict[int, dict[int, bool]]:
+    """Return the old ranks that each node keeps in a resize, and for each whether it keeps the
+    shared part too.
 
-    A node keeps what it has. The other ranks are dealt out. It gets the shared parts that it lacks with the old ranks nearest its own."""
+    A node keeps what it has. The other ranks are dealt out. It gets the shared parts that it lacks
+    with the old ranks nearest its own.
+    """
     lineup = group.spec.active_indexes
     per_node = group.spec.resources.processes_per_node
     held = {a.index: a.status.copies for a in seen.agents if a.status}
-    shares = {node: {c.rank: c.whole for c in held.get(node, ()) if (c.step, c.world_size) == (step, world_size)} for node in lineup}
+    shares = {
+        node: {
+            c.rank: c.whole
+            for c in held.get(node, ())
+            if (c.step, c.world_size) == (step, world_size)
+        }
+        for node in lineup
+    }
     for position, node in enumerate(lineup):
         first = position * (world_size // per_node) // len(lineup) * per_node
         present = {rank % per_node for rank, whole in shares[node].items() if whole}
-        shares[node] |= {first + local: True for local in range(min(per_node, world_size)) if local not in present}
+        shares[node] |= {
+            first + local: True
+            for local in range(min(per_node, world_size))
+            if local not in present
+        }
     for rank in sorted(set(range(world_size)).difference(*shares.values())):
         # By its number alone, because some nodes may be done when others get their order.
         shares[lineup[rank % len(lineup)]][rank] = False
     return shares
 
 
-def report_lost_state(group: Group, seen: GroupObservation, now: float, restore: RestoreOrder) -> Group:
-    """Record an event if ``restore`` loses more than a step because the state of some ranks is in no node's memory."""
+def report_lost_state(
+    group: Group, seen: GroupObservation, now: float, restore: RestoreOrder
+) -> Group:
+    """Record an event if ``restore`` loses more than a step because the state of some ranks is in
+    no node's memory.
+    """
     if restore.source not in (Source.STORAGE, Source.NONE):
         return group
     found = _locate_parts(group, seen)
-    gone = {step: _find_missing_ranks(group, parts, world_size) for (step, world_size), parts in found.items() if step > restore.step + 1}
+    gone = {
+        step: _find_missing_ranks(group, parts, world_size)
+        for (step, world_size), parts in found.items()
+        if step > restore.step + 1
+    }
     step = min(gone, key=lambda step: (len(gone[step]), -step), default=None)
     if step is None or not gone[step]:  # if a fetch has failed, its event says why
         return group
     # The others only lag behind.
-    ranks = sorted(set(gone[step]).difference(*(parts.whole for parts in found.values()))) or gone[step]
-    instead = f"the checkpoint of step {restore.step}" if restore.source is Source.STORAGE else "its start"
-    why = "That state was lost or damaged together with its parity or its copy on other nodes, or it was not protected yet"
+    ranks = (
+        sorted(set(gone[step]).difference(*(parts.whole for parts in found.values()))) or gone[step]
+    )
+    instead = (
+        f"the checkpoint of step {restore.step}"
+        if restore.source is Source.STORAGE
+        else "its start"
+    )
+    why = (
+        "That state was lost or damaged together with its parity or its copy on other nodes, "
+        "or it was not protected yet"
+    )
     if any(have_common_parity(parts.parity, set(ranks)) for parts in found.values()):
-        why = "Two nodes of one parity group were lost or damaged at once, and parity makes up for only one"
-    text = f"no node has the state of {_name_ranks(ranks)} at step {step}, so the job goes back to {instead}. {why}"
+        why = (
+            "Two nodes of one parity group were lost or damaged at once, "
+            "and parity makes up for only one"
+        )
+    text = (
+        f"no node has the state of {_name_ranks(ranks)} at step {step}, "
+        f"so the job goes back to {instead}. {why}"
+    )
     return group.with_event(now, EventReason.STATE_UNUSABLE, text)
 
 
 def _name_ranks(ranks: list[int]) -> str:
-    runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ranks), lambda pair: pair[1] - pair[0])]
-    named = ", ".join(f"{run[0]} to {run[-1]}" if len(run) > 1 else str(run[0]) for run in runs[:NAMED_RANGES])
+    runs = [
+        [rank for _, rank in run]
+        for _, run in groupby(enumerate(ranks), lambda pair: pair[1] - pair[0])
+    ]
+    named = ", ".join(
+        f"{run[0]} to {run[-1]}" if len(run) > 1 else str(run[0]) for run in runs[:NAMED_RANGES]
+    )
     return f"rank{'s' * (len(ranks) > 1)} {named}{' and others' * (len(runs) > NAMED_RANGES)}"
 
 
@@ -194,7 +302,10 @@ def _locate_parts(group: Group, seen: GroupObservation) -> dict[tuple[int, int],
     ours = group.spec.world_size
     for agent in seen.agents:
         for held in agent.status.holdings if agent.status else ():
-            if any(rollback.abandons(held.step, rollback.attempt, held.generation) for rollback in group.protection.rollbacks):
+            if any(
+                rollback.abandons(held.step, rollback.attempt, held.generation)
+                for rollback in group.protection.rollbacks
+            ):
                 continue  # its node was away during the rollback
             parts = found[held.step, ours]
             parts.unverified |= not held.verified
@@ -214,8 +325,13 @@ def _locate_parts(group: Group, seen: GroupObservation) -> dict[tuple[int, int],
                 parts.shared[copy.rank % per_node].setdefault(status.index, copy.rank)
             parts.places.setdefault(copy.rank, status.inbox)
         for parity in status.parity:
-            found[parity.step, parity.world_size].parity += [(status.inbox, ranks) for ranks in parity.covers]
-    return defaultdict(_PartLocations, {key: parts for key, parts in found.items() if not group.replicas.bars(key[0])})
+            found[parity.step, parity.world_size].parity += [
+                (status.inbox, ranks) for ranks in parity.covers
+            ]
+    return defaultdict(
+        _PartLocations,
+        {key: parts for key, parts in found.items() if not group.replicas.bars(key[0])},
+    )
 
 
 def _find_missing_ranks(group: Group, parts: _PartLocations, world_size: int) -> list[int]:
@@ -225,7 +341,9 @@ def _find_missing_ranks(group: Group, parts: _PartLocations, world_size: int) ->
     lacking = [rank for rank in range(world_size) if rank not in parts.whole]
     lost = {rank for rank in lacking if rank not in parts.repairable and rank not in parts.own}
     lost.difference_update(plan_rebuilds(parts.parity, parts.places, lost))
-    return [rank for rank in lacking if rank in lost or not (roles or rank % per_node in parts.shared)]
+    return [
+        rank for rank in lacking if rank in lost or not (roles or rank % per_node in parts.shared)
+    ]
 
 
 class _ReplicaHolders:
@@ -233,7 +351,9 @@ class _ReplicaHolders:
 
     def __init__(self, ranks: dict[int, int], ports: dict[int, PeerAddress]) -> None:
         self._nodes = sorted(ranks)
-        self._ring = tuple(SnapshotHolder(node, ranks[node], ports[node]) for node in self._nodes) * 2
+        self._ring = (
+            tuple(SnapshotHolder(node, ranks[node], ports[node]) for node in self._nodes) * 2
+        )
 
     def nearest(self, home: int) -> tuple[SnapshotHolder, ...]:
         """Return the first ones from node ``home`` on, which spreads the load."""
@@ -244,18 +364,27 @@ class _ReplicaHolders:
 def skip_damaged(group: Group, now: float, damaged: CatalogEntry) -> Group:
     """Ignore a damaged checkpoint from now on."""
     group = group.with_event(
-        now, EventReason.STATE_UNUSABLE, f"the checkpoint of step {damaged.step} at {damaged.url} cannot be used: {damaged.problem}"
+        now,
+        EventReason.STATE_UNUSABLE,
+        f"the checkpoint of step {damaged.step} at {damaged.url} cannot be used: {damaged.problem}",
     )
-    return group.checked(now, damaged.url, str(damaged.problem)).with_stored(excluded=(*group.stored.excluded, damaged))
+    return group.checked(now, damaged.url, str(damaged.problem)).with_stored(
+        excluded=(*group.stored.excluded, damaged)
+    )
 
 
 def newest_generation(group: Group, seen: GroupObservation) -> int:
-    """Return the newest generation known anywhere. Storage and snapshots remember it if the coordinator and all agents restarted."""
+    """Return the newest generation known anywhere.
+
+    Storage and snapshots remember it if the coordinator and all agents restarted.
+    """
     held = [h.generation for a in seen.agents if a.status for h in a.status.holdings]
     return max([group.generation.number, seen.past_generation, *held])
 
 
-def plan_rebuilds(covers: Iterable[ParityCoverage], places: Mapping[int, PeerAddress], wanted: Set[int]) -> dict[int, RebuildPlan]:
+def plan_rebuilds(
+    covers: Iterable[ParityCoverage], places: Mapping[int, PeerAddress], wanted: Set[int]
+) -> dict[int, RebuildPlan]:
     """Return how parity can rebuild the ``wanted`` ranks. Leave out those that it cannot.
 
     ``places``: a node with each rank's own part. Each stripe of the rank needs a node with
@@ -265,13 +394,25 @@ def plan_rebuilds(covers: Iterable[ParityCoverage], places: Mapping[int, PeerAdd
     usable: dict[tuple[int, int], dict[int, ParityCoverage]] = defaultdict(dict)
     for node, ranks in covers:
         for stripe, rank in enumerate(ranks):
-            if rank is not None and rank in wanted and all(other in places for other in ranks if other not in (rank, None)):
+            if (
+                rank is not None
+                and rank in wanted
+                and all(other in places for other in ranks if other not in (rank, None))
+            ):
                 usable[rank, len(ranks)].setdefault(stripe, (node, ranks))
     found = {}
     for (rank, count), by_stripe in usable.items():
         if len(by_stripe) == count:
-            others = {other: places[other] for _, ranks in by_stripe.values() for other in ranks if other is not None and other != rank}
-            found[rank] = RebuildPlan(tuple(by_stripe[stripe][0] for stripe in range(count)), tuple(sorted(others.items())))
+            others = {
+                other: places[other]
+                for _, ranks in by_stripe.values()
+                for other in ranks
+                if other is not None and other != rank
+            }
+            found[rank] = RebuildPlan(
+                tuple(by_stripe[stripe][0] for stripe in range(count)),
+                tuple(sorted(others.items())),
+            )
     return found
 
 

@@ -1,6 +1,7 @@
 """The job of `keepstep doctor --gpu`: DDP with dropout and deterministic kernels.
 
-Arguments: the bytes of training state, the variable that lists the GPUs, and the fault. The last rank gets the fault halfway through.
+Arguments: the bytes of training state, the variable that lists the GPUs, and the fault. The last
+rank gets the fault halfway through.
 """
 
 import json
@@ -47,10 +48,17 @@ def inject_fault(fault: str, device: torch.device) -> None:
 def main(state_bytes: int, variable: str, fault: str) -> None:
     torch.use_deterministic_algorithms(True)
     run = keepstep.start()
-    report_values(gpu=None if run.device.type == "cpu" else os.environ[variable].split(",")[run.device.index])
+    report_values(
+        gpu=None if run.device.type == "cpu" else os.environ[variable].split(",")[run.device.index]
+    )
     torch.manual_seed(run.rank)
     width = math.isqrt(state_bytes // BYTES_PER_WEIGHT // LAYERS)
-    layers = [nn.Sequential(nn.Linear(width, width, bias=False, device=run.device), nn.Tanh(), nn.Dropout(0.1)) for _ in range(LAYERS)]
+    layers = [
+        nn.Sequential(
+            nn.Linear(width, width, bias=False, device=run.device), nn.Tanh(), nn.Dropout(0.1)
+        )
+        for _ in range(LAYERS)
+    ]
     model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
     run.restore(model=model, optimizer=optimizer)
@@ -69,9 +77,14 @@ def main(state_bytes: int, variable: str, fault: str) -> None:
         began = time.perf_counter()
         run.step(loss=loss)
         stalls.append(time.perf_counter() - began)
-    report_values(weights=hash_weights(model), finite=all(weight.isfinite().all() for weight in model.parameters()))
+    report_values(
+        weights=hash_weights(model),
+        finite=all(weight.isfinite().all() for weight in model.parameters()),
+    )
     if len(stalls) > WARM_UP:
-        report_values(stall_s=statistics.median(stalls[WARM_UP:]), bytes=BYTES_PER_WEIGHT * LAYERS * width**2)
+        report_values(
+            stall_s=statistics.median(stalls[WARM_UP:]), bytes=BYTES_PER_WEIGHT * LAYERS * width**2
+        )
 
 
 if __name__ == "__main__":

@@ -19,8 +19,9 @@ MAX_GLOO_RANKS = 256  # gloo connects each pair of ranks, at every restart
 def create_group(device: torch.device, launched: bool) -> KeyValueStore:
     """Join the other ranks, or create a group of one. Return its store.
 
-    The group gets no ``device_id``. With one, NCCL runs a group's sends and receives one after the other, and needs all ranks for each
-    subgroup, so scripts that work without it may hang."""
+    The group gets no ``device_id``. With one, NCCL runs a group's sends and receives one after the
+    other, and needs all ranks for each subgroup, so scripts that work without it may hang.
+    """
     if launched and "MASTER_ADDR" in os.environ:
         store, rank, world_size = next(dist.rendezvous("env://"))
     else:
@@ -38,12 +39,22 @@ def create_group(device: torch.device, launched: bool) -> KeyValueStore:
 
 
 def _serve_cpu_tensors() -> None:
-    """Add gloo to the default group. With the backend "cpu:gloo,cuda:nccl", libraries would not recognize NCCL by its name."""
+    """Add gloo to the default group.
+
+    With the backend "cpu:gloo,cuda:nccl", libraries would not recognize NCCL by its name.
+    """
     if dist.get_world_size() <= MAX_GLOO_RANKS:
         CPU_COLLECTIVES.check(ProcessGroup=dist.ProcessGroup)
         gloo = dist.new_group(backend="gloo", group_desc="cpu")._get_backend(CPU)
         dist.group.WORLD._register_backend(CPU, dist.ProcessGroup.BackendType.GLOO, gloo)
         gloo.barrier().wait()  # the flight recorder knows a member only after its first collective
     elif dist.get_rank() == 0:
-        remedy = 'If you need that, pass them to a group from torch.distributed.new_group(backend="gloo")'
-        print(f"keepstep: With more than {MAX_GLOO_RANKS} ranks, the default process group takes no CPU tensors. {remedy}", file=sys.stderr)
+        remedy = (
+            "If you need that, pass them to a group from "
+            'torch.distributed.new_group(backend="gloo")'
+        )
+        print(
+            f"keepstep: With more than {MAX_GLOO_RANKS} ranks, "
+            f"the default process group takes no CPU tensors. {remedy}",
+            file=sys.stderr,
+        )

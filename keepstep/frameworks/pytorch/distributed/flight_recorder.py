@@ -1,8 +1,9 @@
 """Finds the collective operation in which a rank waits, from PyTorch's flight recorders.
 
-On GPUs there is no other sign: a waiting rank looks busy. A thread in the rank answers, since the main thread may be the one that waits.
-The agent writes a query into a pipe and reads the answer from a file, both in shared memory. A rank that does not answer within ANSWER_S is
-skipped, and that proves nothing. Agents import this module, so it must not import torch.
+On GPUs there is no other sign: a waiting rank looks busy. A thread in the rank answers, since the
+main thread may be the one that waits. The agent writes a query into a pipe and reads the answer
+from a file, both in shared memory. A rank that does not answer within ANSWER_S is skipped, and that
+proves nothing. Agents import this module, so it must not import torch.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ class CollectiveAnswer:
 
 
 def answer_questions(shm: Path, rank: int) -> None:
-    """Start the thread that answers the agent, unless it runs. It cannot answer while another thread holds the GIL."""
+    """Start the thread that answers the agent, unless it runs.
+
+    It cannot answer while another thread holds the GIL.
+    """
     if any(thread.name == THREAD for thread in threading.enumerate()):
         return
     question = NodeFiles(shm).collective_question(rank)
@@ -59,11 +63,16 @@ def answer_questions(shm: Path, rank: int) -> None:
     with contextlib.suppress(OSError):  # training goes on without it
         question.unlink(missing_ok=True)
         os.mkfifo(question)
-        threading.Thread(target=_answer_all, args=(question, answer), name=THREAD, daemon=True).start()
+        threading.Thread(
+            target=_answer_all, args=(question, answer), name=THREAD, daemon=True
+        ).start()
 
 
 def _answer_all(question: Path, answer: Path) -> None:
-    """Read entries only while no collective begins or ends. That queries the device, which would break the capture of a CUDA graph."""
+    """Read entries only while no collective begins or ends.
+
+    That queries the device, which would break the capture of a CUDA graph.
+    """
     before = None
     since = 0.0
     with contextlib.suppress(Exception):  # a failure here must not stop training
@@ -74,8 +83,16 @@ def _answer_all(question: Path, answer: Path) -> None:
                 before = counters
                 since = time.monotonic()
             still_s = time.monotonic() - since
-            found = _read_entries(any(_is_behind(one) for groups in counters for one in groups.values())) if still_s >= STILL_S else {}
-            write_atomically(answer, json.dumps({"asked": asked, "still_s": still_s, **found}).encode())
+            found = (
+                _read_entries(
+                    any(_is_behind(one) for groups in counters for one in groups.values())
+                )
+                if still_s >= STILL_S
+                else {}
+            )
+            write_atomically(
+                answer, json.dumps({"asked": asked, "still_s": still_s, **found}).encode()
+            )
 
 
 def _dump_recorders(entries: bool) -> list[Json]:
@@ -83,7 +100,10 @@ def _dump_recorders(entries: bool) -> list[Json]:
     recorders = [getattr(c10d, name) for name in RECORDERS if hasattr(c10d, name)]
     dumps = [dump(includeCollectives=entries, onlyActive=False) for dump in recorders]
     with contextlib.suppress(AttributeError, TypeError):  # older versions take no backend
-        dumps += [c10d._dump_fr_trace_json(includeCollectives=entries, onlyActive=False, backend=name) for name in OWN_RECORDERS]
+        dumps += [
+            c10d._dump_fr_trace_json(includeCollectives=entries, onlyActive=False, backend=name)
+            for name in OWN_RECORDERS
+        ]
     return list(map(json.loads, dumps))
 
 
@@ -93,7 +113,11 @@ def _read_entries(unfinished: bool) -> Json:
     if unfinished and torch.cuda.is_initialized():
         torch.cuda.set_device(max(range(torch.cuda.device_count()), key=torch.cuda.memory_reserved))
     # Autograd's threads work for the main thread. Python knows them only as dummies.
-    others = [one for one in threading.enumerate() if one is not threading.main_thread() and type(one).__name__ != "_DummyThread"]
+    others = [
+        one
+        for one in threading.enumerate()
+        if one is not threading.main_thread() and type(one).__name__ != "_DummyThread"
+    ]
     return summarize_dumps(_dump_recorders(entries=True), {str(one.ident) for one in others})
 
 
@@ -102,21 +126,32 @@ def _is_behind(counters: Mapping[str, str]) -> bool:
 
 
 def summarize_dumps(dumps: Collection[Json], background: Collection[str] = ()) -> Json:
-    """Return the number of the last collective that the rank has ``entered`` in each group, and the oldest that is ``pending``.
+    """Return the number of the last collective that the rank has ``entered`` in each group, and the
+    oldest that is ``pending``.
 
-    Sends and receives do not count, because pipelines start them ahead of time. Nor does the rank wait for its ``background`` threads."""
+    Sends and receives do not count, because pipelines start them ahead of time. Nor does the rank
+    wait for its ``background`` threads.
+    """
     entered: dict[str, int] = {}
     unfinished: dict[str, dict[int, Json]] = {}
     for dump in dumps:
         for entry in (entry for entry in dump.get("entries", ()) if not entry["is_p2p"]):
             group = f"{entry['profiling_name'].partition(':')[0]} group {entry['process_group'][0]}"
             entered[group] = entry["collective_seq_id"]
-            if entry["retired"] or entry["state"] == "completed" or not _is_behind(dump["pg_status"][str(entry["pg_id"])]):
+            if (
+                entry["retired"]
+                or entry["state"] == "completed"
+                or not _is_behind(dump["pg_status"][str(entry["pg_id"])])
+            ):
                 # Also earlier entries: the parts of a coalesced collective never retire.
                 unfinished.pop(group, None)
             elif entry.get("thread_id") not in background:
                 unfinished.setdefault(group, {})[entered[group]] = entry | {"group": group}
-    oldest = min((one for group in unfinished.values() for one in group.values()), key=lambda one: one["time_created_ns"], default=None)
+    oldest = min(
+        (one for group in unfinished.values() for one in group.values()),
+        key=lambda one: one["time_created_ns"],
+        default=None,
+    )
     return {"entered": entered, "pending": oldest and _describe(oldest)}
 
 
@@ -126,14 +161,18 @@ def _describe(entry: Json) -> Json:
         "group": entry["group"],
         "number": entry["collective_seq_id"],
         "started": entry["state"] == "started",
-        "elements": max(sum(map(math.prod, entry[side])) for side in ("input_sizes", "output_sizes")),
+        "elements": max(
+            sum(map(math.prod, entry[side])) for side in ("input_sizes", "output_sizes")
+        ),
     }
 
 
 def ask_ranks(shm: Path, ranks: Collection[int]) -> dict[int, Json]:
-    """Return the answer of each rank that gives one. ``still_s``: for how long at least no collective has begun or ended there.
+    """Return the answer of each rank that gives one.
 
-    From STILL_S on, it also has the result of ``summarize_dumps``. Ranks look only when asked, so ask twice."""
+    ``still_s``: for how long at least no collective has begun or ended there. From STILL_S on, it
+    also has the result of ``summarize_dumps``. Ranks look only when asked, so ask twice.
+    """
     token = uuid.uuid4().hex
     asked = {rank for rank in ranks if _ask(NodeFiles(shm).collective_question(rank), token)}
     found: dict[int, Json] = {}
@@ -142,7 +181,9 @@ def ask_ranks(shm: Path, ranks: Collection[int]) -> dict[int, Json]:
         time.sleep(0.01)
         for rank in asked - found.keys():
             with contextlib.suppress(OSError, ValueError):  # release 0.1 answers with a list
-                answer = asdict(read_rank_json(NodeFiles(shm).collective_answer(rank), CollectiveAnswer))
+                answer = asdict(
+                    read_rank_json(NodeFiles(shm).collective_answer(rank), CollectiveAnswer)
+                )
                 found |= {rank: answer} if answer["asked"] == token else {}
     return found
 

@@ -1,7 +1,8 @@
 """Keeps gloo's threads from aborting a rank that has finished its work.
 
-After a collective, such a thread frees the tensors, and needs the GIL to do so. If Python is shutting down by then, the process aborts with
-"terminate called without an active exception". ``destroy_process_group`` does not wait for the threads while a model still uses the group.
+After a collective, such a thread frees the tensors, and needs the GIL to do so. If Python is
+shutting down by then, the process aborts with "terminate called without an active exception".
+``destroy_process_group`` does not wait for the threads while a model still uses the group.
 """
 
 from __future__ import annotations

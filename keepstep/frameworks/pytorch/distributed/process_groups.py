@@ -1,7 +1,9 @@
-"""Hooks into the creation of PyTorch's process groups, also in scripts that never import KeepStep. Importing this module installs the hook.
+"""Hooks into the creation of PyTorch's process groups, also in scripts that never import KeepStep.
 
-Each gloo group opens a port, and takes whoever connects first for the rank that it expects. The group sends nothing before the script gets
-it, so that is the moment to check for strangers. A group on an accelerator also gets what proves its hangs. PyTorch has no public hook.
+Importing this module installs the hook. Each gloo group opens a port, and takes whoever connects
+first for the rank that it expects. The group sends nothing before the script gets it, so that is
+the moment to check for strangers. A group on an accelerator also gets what proves its hangs.
+PyTorch has no public hook.
 """
 
 from __future__ import annotations
@@ -27,7 +29,10 @@ from keepstep.patches.pytorch import FLIGHT_RECORDER, GROUP_GUARD, MISSING_GPUS,
 
 
 def watch_collectives(world_size: int) -> None:
-    """Tell the agent where this rank waits. Does nothing outside of a job, or if the job's ranks are not the ``world_size`` members."""
+    """Tell the agent where this rank waits.
+
+    Does nothing outside of a job, or if the job's ranks are not the ``world_size`` members.
+    """
     shm = os.environ.get("KEEPSTEP_SHM")
     if not shm or os.environ.get("KEEPSTEP_WORLD_SIZE") != str(world_size):
         return
@@ -46,7 +51,9 @@ def _create_group(create: Any, *args: Any, **options: Any) -> Any:
     call = inspect.signature(create).bind(*args, **options)
     given = call.arguments
     FLIGHT_RECORDER.attempt(_watch_accelerator, given["backend"], given["group_size"])
-    if not dist.is_initialized() and os.environ.get("KEEPSTEP_WORLD_SIZE") == str(given["group_size"]):
+    if not dist.is_initialized() and os.environ.get("KEEPSTEP_WORLD_SIZE") == str(
+        given["group_size"]
+    ):
         given["store"] = _hide_old_keys(given["store"], given["group_rank"])
     with cut_untrusted_peers("the port of a process group"):
         created = create(*call.args, **call.kwargs)
@@ -60,7 +67,10 @@ def _watch_accelerator(backend: str, group_size: int) -> None:
 
 
 def _hide_old_keys(store: Any, rank: int) -> Any:
-    """Return the store for a default group. The programs of a shell script share one, and would connect to each other's old addresses."""
+    """Return the store for a default group.
+
+    The programs of a shell script share one, and would connect to each other's old addresses.
+    """
     # A backend that needs no store may get one that cannot count.
     with contextlib.suppress(RuntimeError):
         if store is not None and (joins := store.add(f"keepstep/joins/{rank}", 1)) > 1:

@@ -1,7 +1,8 @@
 """Lets the job's limits end a wait in a collective, instead of PyTorch's default timeouts.
 
-After 10 minutes, NCCL would abort ranks that wait for another's evaluation. No number can follow the job's limits, because they move with
-each sign of progress. So groups get a timeout that never comes first. Scripts without ``keepstep.start`` report no steps and keep theirs.
+After 10 minutes, NCCL would abort ranks that wait for another's evaluation. No number can follow
+the job's limits, because they move with each sign of progress. So groups get a timeout that never
+comes first. Scripts without ``keepstep.start`` report no steps and keep theirs.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ def note_timeout(group: Any, timeout: timedelta | None) -> None:
     """Remember whether the user has chosen the timeout. Call it while the group is created."""
     if not isinstance(group, dist.ProcessGroup):  # this rank is not a member
         return
-    of_trainer = timeout == dist.constants.default_pg_timeout and any(name in sys.modules for name in TRAINERS)
+    of_trainer = timeout == dist.constants.default_pg_timeout and any(
+        name in sys.modules for name in TRAINERS
+    )
     if not of_trainer and not any(timeout is default for default in _defaults()):
         _chosen.add(group)
 

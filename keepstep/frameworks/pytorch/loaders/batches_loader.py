@@ -1,8 +1,11 @@
-"""A torch DataLoader for ``Batches``: worker processes and prefetching, with a position that counts only batches that training received.
+"""A torch DataLoader for ``Batches``: worker processes and prefetching, with a position that counts
+only batches that training received.
 
 - The position moves when a batch reaches the training loop, not when a worker fetches it.
-- It draws nothing from torch's global generator, so a restart in the middle of an epoch does not affect it.
-- Random numbers that a worker draws for a sample depend only on the seed, the epoch and the sample's index.
+- It draws nothing from torch's global generator, so a restart in the middle of an epoch does not
+  affect it.
+- Random numbers that a worker draws for a sample depend only on the seed, the epoch and the
+  sample's index.
 """
 
 from __future__ import annotations
@@ -33,19 +36,35 @@ class BatchesLoader:
     """Iterate over the rest of the current epoch. ``options`` are passed to DataLoader."""
 
     def __init__(self, position: BatchSource, dataset: Any, options: dict[str, Any]) -> None:
-        taken = sorted(options.keys() & {"batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "generator"})
+        taken = sorted(
+            options.keys()
+            & {"batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "generator"}
+        )
         if taken:
             raise ValueError(f"data.loader: leave out {taken[0]}, because Batches sets it")
         if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
             raise ValueError(
-                "data.loader: the dataset needs __getitem__ and __len__. Use torchdata's StatefulDataLoader for an iterable dataset"
+                "data.loader: the dataset needs __getitem__ and __len__. "
+                "Use torchdata's StatefulDataLoader for an iterable dataset"
             )
         if len(dataset) != position.length:
-            raise ValueError(f"data.loader: the dataset has {len(dataset)} samples, but Batches has {position.length}")
+            raise ValueError(
+                f"data.loader: the dataset has {len(dataset)} samples, "
+                f"but Batches has {position.length}"
+            )
         self.dataset = dataset  # as in a DataLoader
         self._position = position
-        seeded = _SeededDataset(dataset, position.seed) if options.get("num_workers") else _PlainDataset(dataset)
-        self._loader = DataLoader(seeded, batch_sampler=_BatchSampler(position), generator=torch.Generator().manual_seed(0), **options)
+        seeded = (
+            _SeededDataset(dataset, position.seed)
+            if options.get("num_workers")
+            else _PlainDataset(dataset)
+        )
+        self._loader = DataLoader(
+            seeded,
+            batch_sampler=_BatchSampler(position),
+            generator=torch.Generator().manual_seed(0),
+            **options,
+        )
 
     def __len__(self) -> int:
         """Batches per epoch."""
@@ -60,7 +79,9 @@ class BatchesLoader:
 
 
 class _BatchSampler:
-    """Yields (epoch, sample index) pairs in batches, from the position at the start of each iteration."""
+    """Yields (epoch, sample index) pairs in batches, from the position at the start of each
+    iteration.
+    """
 
     def __init__(self, position: BatchSource) -> None:
         self._position = position
@@ -70,11 +91,16 @@ class _BatchSampler:
 
     def __iter__(self) -> Iterator[list[tuple[int, int]]]:
         epoch, numbers = self._position.remaining()
-        return ([(epoch, int(sample)) for sample in self._position.samples(epoch, number)] for number in numbers)
+        return (
+            [(epoch, int(sample)) for sample in self._position.samples(epoch, number)]
+            for number in numbers
+        )
 
 
 class _PlainDataset:
-    """Loads samples in the training process, where random numbers come from generators that are saved."""
+    """Loads samples in the training process, where random numbers come from generators that are
+    saved.
+    """
 
     def __init__(self, dataset: Any) -> None:
         self.dataset = dataset
@@ -87,7 +113,9 @@ class _PlainDataset:
 
 
 class _SeededDataset:
-    """Loads samples in a worker process, with new seeds for each sample, or for each batch if the dataset has ``__getitems__``."""
+    """Loads samples in a worker process, with new seeds for each sample, or for each batch if the
+    dataset has ``__getitems__``.
+    """
 
     def __init__(self, dataset: Any, seed: int) -> None:
         self.dataset = dataset
@@ -104,7 +132,10 @@ class _SeededDataset:
         return found
 
     def _seed(self, epoch: int, number: int) -> None:
-        low, high = (int(word) for word in np.random.SeedSequence([self.seed, epoch, number]).generate_state(2))
+        low, high = (
+            int(word)
+            for word in np.random.SeedSequence([self.seed, epoch, number]).generate_state(2)
+        )
         random.seed(low << 32 | high)
         np.random.seed(low)
         # torch.manual_seed would also queue a CUDA call each time.

@@ -1,4 +1,6 @@
-"""Reads metrics from an accelerator without waiting for it, so that the host can queue the next steps meanwhile."""
+"""Reads metrics from an accelerator without waiting for it, so that the host can queue the next
+steps meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,10 @@ from torch.distributed.tensor import DTensor
 
 
 class PendingScalar:
-    """A one-element tensor on its way to the host. Like any operation, the copy runs on the current stream."""
+    """A one-element tensor on its way to the host.
+
+    Like any operation, the copy runs on the current stream.
+    """
 
     def __init__(self, tensor: torch.Tensor) -> None:
         self._source = tensor  # otherwise another stream could reuse its memory before the copy
@@ -37,7 +42,11 @@ class TorchQueue:
         torch.accelerator.synchronize(self._device)
 
     def read_later(self, value: Any) -> PendingScalar | None:
-        if not isinstance(value, torch.Tensor) or value.device.type != self._device.type or value.numel() != 1:
+        if (
+            not isinstance(value, torch.Tensor)
+            or value.device.type != self._device.type
+            or value.numel() != 1
+        ):
             return None
         if isinstance(value, DTensor):
             # What ``item`` reads; a collective would hang if only some ranks pass the metric.
@@ -45,5 +54,9 @@ class TorchQueue:
         if isinstance(value, AsyncCollectiveTensor):
             value = value.wait()  # only the stream waits
         # A subclass may compute with the copy before it has arrived.
-        plain = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided and not value.is_complex()
+        plain = (
+            type(value) in (torch.Tensor, torch.nn.Parameter)
+            and value.layout is torch.strided
+            and not value.is_complex()
+        )
         return PendingScalar(value.detach().resolve_neg()) if plain and value.numel() == 1 else None

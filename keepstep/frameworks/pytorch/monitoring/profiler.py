@@ -27,23 +27,35 @@ class _OurProfiler(torch.profiler.profile):  # type: ignore[misc]
 
 @contextmanager
 def record_trace(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
-    """Write a trace of the context to ``folder``. ``stop`` ends the context. Raises RuntimeError if that is unsafe."""
+    """Write a trace of the context to ``folder``.
+
+    ``stop`` ends the context. Raises RuntimeError if that is unsafe.
+    """
     # Another thread may end before the trace does.
     if threading.current_thread() is not threading.main_thread():
-        raise RuntimeError("the script trains outside its main thread, where a trace can crash it. Call run.step in the main thread")
+        raise RuntimeError(
+            "the script trains outside its main thread, where a trace can crash it. "
+            "Call run.step in the main thread"
+        )
     owner, ended = threading.get_ident(), threading.Event()
 
     def make_way() -> None:
         if threading.get_ident() == owner:
             stop()
         elif not ended.wait(WAIT_S):
-            raise RuntimeError("`keepstep profile` is tracing this rank, and PyTorch allows only one profiler. Start yours after the trace")
+            raise RuntimeError(
+                "`keepstep profile` is tracing this rank, and PyTorch allows only one profiler. "
+                "Start yours after the trace"
+            )
 
     try:
         # First, so that no thread starts a profiler between the check and ours.
         with _precede_profilers(make_way):
             if torch.autograd.profiler._is_profiler_enabled or _script_profilers:
-                raise RuntimeError("the script has its own profiler, and PyTorch allows only one. Use its trace, or remove it")
+                raise RuntimeError(
+                    "the script has its own profiler, and PyTorch allows only one. "
+                    "Use its trace, or remove it"
+                )
             with _OurProfiler() as profiler:
                 yield
             profiler.export_chrome_trace(str(folder / "rank.pt.trace.json"))
@@ -68,7 +80,10 @@ def _precede_profilers(make_way: Callable[[], None]) -> ExitStack:
 
 
 def watch_profilers() -> None:
-    """Note each profiler that the script creates. PyTorch does not show one that warms up, or a legacy one."""
+    """Note each profiler that the script creates.
+
+    PyTorch does not show one that warms up, or a legacy one.
+    """
 
     def create(original: Any, profiler: Any, /, *args: Any, **options: Any) -> None:
         original(profiler, *args, **options)

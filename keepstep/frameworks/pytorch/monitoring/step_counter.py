@@ -1,7 +1,8 @@
 """Counts the optimizer steps of a script that never calls KeepStep, on a status page of their own.
 
-One step of a script may be many updates: of several optimizers, or of one group after the other, as in DeepSpeed. So only the update that
-came first counts: the lead. Its optimizer's state tells from which step the script has resumed.
+One step of a script may be many updates: of several optimizers, or of one group after the other, as
+in DeepSpeed. So only the update that came first counts: the lead. Its optimizer's state tells from
+which step the script has resumed.
 """
 
 from __future__ import annotations
@@ -23,7 +24,11 @@ from typing import Any
 
 import torch
 import xxhash
-from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import (
+    Optimizer,
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from keepstep.common.protection_reports import require_protection
 from keepstep.patches.patch import PatchMismatch
@@ -43,7 +48,11 @@ _hooks: list[Any] = []
 
 
 def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> None:
-    """Install the hooks. They do nothing outside of a job. ``before_update`` may call this function, but not ``stop_counting``."""
+    """Install the hooks.
+
+    They do nothing outside of a job. ``before_update`` may call this function, but not
+    ``stop_counting``.
+    """
     _counter.before_update = before_update
     if _hooks:
         return
@@ -68,7 +77,9 @@ def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> Non
 
 
 def check_next_update() -> None:
-    """Check the protection again before the next update, because that belongs to another training."""
+    """Check the protection again before the next update, because that belongs to another
+    training.
+    """
 
     def check(optimizer: Optimizer) -> None:
         _counter.before_update = None
@@ -110,7 +121,11 @@ class _StepCounter:
         """Raises ProtectionTooLow."""
         is_outermost = not self._has_entered
         self._has_entered = True
-        if (self._page and not self.before_update) or self._is_off or "KEEPSTEP_SHM" not in os.environ:
+        if (
+            (self._page and not self.before_update)
+            or self._is_off
+            or "KEEPSTEP_SHM" not in os.environ
+        ):
             return
         changes_weights = True
         with contextlib.suppress(Exception):  # ``leave`` reports an unusual optimizer
@@ -137,10 +152,17 @@ class _StepCounter:
             if self._page:
                 self._page.status_page.forget_restored()
                 _forget_first_update()
-            print(f"keepstep: The job will show no more steps, because counting them failed: {error!r}", file=sys.stderr, flush=True)
+            print(
+                "keepstep: The job will show no more steps, because counting them failed: "
+                f"{error!r}",
+                file=sys.stderr,
+                flush=True,
+            )
 
     def _updated(self, optimizer: Optimizer) -> None:
-        first = next((parameter for group in optimizer.param_groups for parameter in group["params"]), None)
+        first = next(
+            (parameter for group in optimizer.param_groups for parameter in group["params"]), None
+        )
         update = (weakref.ref(optimizer), id(first))
         page = self._page
         self._uncounted[update] += 1
@@ -151,7 +173,10 @@ class _StepCounter:
         elif page.pid != os.getpid():
             self._is_off = True
         elif update == self._lead:
-            if id(optimizer.state) != self._checked_state and _read_optimizer_step(optimizer) != page.status_page.step + 1:
+            if (
+                id(optimizer.state) != self._checked_state
+                and _read_optimizer_step(optimizer) != page.status_page.step + 1
+            ):
                 page.status_page.forget_restored()
                 if id(optimizer.state) != self._first_state:
                     _forget_first_update()
@@ -199,7 +224,11 @@ def _has_no_rate(optimizer: Optimizer) -> bool:
 def _first_update_file() -> Path | None:
     """Return None except in rank 0, which stands for all."""
     shm = os.environ.get("KEEPSTEP_SHM")
-    return NodeFiles(Path(shm)).first_update(0) if shm and os.environ.get("KEEPSTEP_RANK") == "0" else None
+    return (
+        NodeFiles(Path(shm)).first_update(0)
+        if shm and os.environ.get("KEEPSTEP_RANK") == "0"
+        else None
+    )
 
 
 def _forget_first_update() -> None:
@@ -215,14 +244,20 @@ def _read_optimizer_step(optimizer: Optimizer) -> int | None:
     if hasattr(optimizer, "found_inf"):
         return None
     for group in optimizer.param_groups:
-        for holder in (group, *(optimizer.state.get(parameter, {}) for parameter in group["params"])):
+        for holder in (
+            group,
+            *(optimizer.state.get(parameter, {}) for parameter in group["params"]),
+        ):
             if "step" in holder:
                 return int(holder["step"])
     return None
 
 
 def _claim_page() -> StatusPage | None:
-    """Return the rank's page for counted steps. None outside of a job, in a study, or while another process of the rank counts."""
+    """Return the rank's page for counted steps.
+
+    None outside of a job, in a study, or while another process of the rank counts.
+    """
     shm = os.environ.get("KEEPSTEP_SHM")
     if not shm or "KEEPSTEP_TRIAL" in os.environ:
         return None
@@ -244,13 +279,18 @@ def _claim_page() -> StatusPage | None:
 
 
 class _StepPublisher:
-    """Publishes steps with their times. The excess of an unusually long one counts as work between steps, such as an evaluation."""
+    """Publishes steps with their times.
+
+    The excess of an unusually long one counts as work between steps, such as an evaluation.
+    """
 
     def __init__(self, status_page: StatusPage) -> None:
         self.status_page = status_page
         self.pid = os.getpid()
         earlier = status_page.read().times
-        self._steps, self._seconds, self._between_s = (earlier.steps, earlier.seconds, earlier.between_steps) if earlier else (0, 0.0, 0.0)
+        self._steps, self._seconds, self._between_s = (
+            (earlier.steps, earlier.seconds, earlier.between_steps) if earlier else (0, 0.0, 0.0)
+        )
         self._recent: deque[float] = deque(maxlen=15)
         self._last_at: float | None = None
 
@@ -258,11 +298,18 @@ class _StepPublisher:
         now = time.perf_counter()
         if self._last_at is not None:
             self._recent.append(seconds := now - self._last_at)
-            if seconds > PAUSE_S and seconds > PAUSE_FACTOR * (usual := statistics.median_low(self._recent)):
+            if seconds > PAUSE_S and seconds > PAUSE_FACTOR * (
+                usual := statistics.median_low(self._recent)
+            ):
                 self._between_s += seconds - usual
-            self._steps, self._seconds = self._steps + step - self.status_page.step, self._seconds + seconds
+            self._steps, self._seconds = (
+                self._steps + step - self.status_page.step,
+                self._seconds + seconds,
+            )
         self._last_at = now
-        self.status_page.times(step, (self._steps, self._seconds, math.nan, math.nan, 0.0, self._between_s, 0.0))
+        self.status_page.times(
+            step, (self._steps, self._seconds, math.nan, math.nan, 0.0, self._between_s, 0.0)
+        )
         self.status_page.finish_step(step, unix_time())
 
 
@@ -274,12 +321,22 @@ class InitialWeights:
         self._samples = _sample_weights(optimizer)
 
     def describe(self, optimizer: Optimizer) -> FirstUpdate:
-        """A script without a seed still begins with the same constant parameters, such as those of norms. So these get their own hash."""
-        constants = {index: sample for index, sample in self._samples.items() if len(sample) > 1 and len(set(sample)) == 1}
+        """A script without a seed still begins with the same constant parameters, such as those of
+        norms.
+
+        So these get their own hash.
+        """
+        constants = {
+            index: sample
+            for index, sample in self._samples.items()
+            if len(sample) > 1 and len(set(sample)) == 1
+        }
         updated = _sample_weights(optimizer)
         constants_train = any(updated.get(index) != sample for index, sample in constants.items())
         evidence = (self._samples, constants) if constants_train else (self._samples,)
-        fingerprints = tuple(xxhash.xxh64_hexdigest(repr(samples).encode()) for samples in evidence if samples)
+        fingerprints = tuple(
+            xxhash.xxh64_hexdigest(repr(samples).encode()) for samples in evidence if samples
+        )
         return FirstUpdate(fingerprints, self._has_optimizer_state)
 
 
@@ -288,7 +345,12 @@ def _sample_weights(optimizer: Optimizer) -> dict[int, list[float]]:
     try:
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
             return {}
-        parameters = (parameter for group in optimizer.param_groups for parameter in group["params"] if parameter.requires_grad)
+        parameters = (
+            parameter
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if parameter.requires_grad
+        )
         return {index: sample for index, sample in enumerate(map(_sample, parameters)) if sample}
     except Exception:  # subclasses of Tensor may support none of this
         return {}

@@ -1,10 +1,13 @@
-"""Measures how long a PyTorch rank waits for data and for other ranks. It touches no tensor and never waits for a GPU.
+"""Measures how long a PyTorch rank waits for data and for other ranks.
 
-DDP waits for its all-reduces in a callback that autograd runs after the last gradient. We queue one callback before it and one after it.
-The time between them is the communication that computing did not hide. Under ``no_sync``, nothing runs between them.
+It touches no tensor and never waits for a GPU. DDP waits for its all-reduces in a callback that
+autograd runs after the last gradient. We queue one callback before it and one after it. The time
+between them is the communication that computing did not hide. Under ``no_sync``, nothing runs
+between them.
 
-fully_shard waits around each module. We time the functions in which it does, so its copies into and out of the collectives' buffers count
-too. Under FullyShardedDataParallel, we time each wait for a collective on CPUs, and for another stream on GPUs.
+fully_shard waits around each module. We time the functions in which it does, so its copies into and
+out of the collectives' buffers count too. Under FullyShardedDataParallel, we time each wait for a
+collective on CPUs, and for another stream on GPUs.
 """
 
 from __future__ import annotations
@@ -53,10 +56,15 @@ class HostTimer:
 
 
 class DeviceTimer:
-    """Times communication on an accelerator, where a collective blocks only the stream. A wait counts once the device has passed it."""
+    """Times communication on an accelerator, where a collective blocks only the stream.
+
+    A wait counts once the device has passed it.
+    """
 
     def __init__(self, device: torch.device) -> None:
-        self._is_capturing = getattr(torch.get_device_module(device), "is_current_stream_capturing", lambda: False)
+        self._is_capturing = getattr(
+            torch.get_device_module(device), "is_current_stream_capturing", lambda: False
+        )
         self._begun: Any = None
         self._pending: deque[tuple[Any, Any]] = deque(maxlen=MAX_PENDING)
 
@@ -91,7 +99,10 @@ class TimingHooks:
         self._hooks = contextlib.ExitStack()
 
     def watch(self, parts: dict[str, Any]) -> None:
-        """Measure all data loaders, and the DDP and FSDP modules among ``parts``. This replaces earlier hooks."""
+        """Measure all data loaders, and the DDP and FSDP modules among ``parts``.
+
+        This replaces earlier hooks.
+        """
         self.close()
         DATA_TIMING.attempt(self._watch_loaders)
         modules = [ddp for ddp in find_ddp_modules(parts).values() if ddp.process_group.size() > 1]
@@ -107,7 +118,9 @@ class TimingHooks:
         timed = partial(STOPWATCH.timed, DATA_WAIT)
         DATA_TIMING.check(dataloader=module)
         self._hooks.push(DATA_TIMING.decorate(module._BaseDataLoaderIter, __next__=timed))
-        stateful = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None)
+        stateful = getattr(
+            sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None
+        )
         for kind in filter(None, (module.DataLoader, stateful)):
             # It starts the workers, by default in each epoch.
             self._hooks.push(DATA_TIMING.decorate(kind, __iter__=timed))
@@ -118,26 +131,43 @@ class TimingHooks:
         # pass.
         self._hooks.push(DDP_TIMING.decorate(DistributedDataParallel, _sync_buffers=self._timed))
         for ddp in modules:
-            trainable = [param for param in ddp.parameters() if param.requires_grad and param.is_leaf]
+            trainable = [
+                param for param in ddp.parameters() if param.requires_grad and param.is_leaf
+            ]
             # One hook is enough, unless a pass may leave its parameter out.
-            for param in trainable[:1] + (trainable[-1:] if ddp.find_unused_parameters or ddp.static_graph else []):
-                self._hooks.enter_context(param.register_post_accumulate_grad_hook(self._on_gradient))
+            for param in trainable[:1] + (
+                trainable[-1:] if ddp.find_unused_parameters or ddp.static_graph else []
+            ):
+                self._hooks.enter_context(
+                    param.register_post_accumulate_grad_hook(self._on_gradient)
+                )
 
     def _watch_fsdp(self, parts: dict[str, Any]) -> None:
         if not is_sharded_over_all(parts) or torch.distributed.get_world_size() == 1:
             return
-        modules = (module for part in parts.values() if isinstance(part, torch.nn.Module) for module in part.modules())
+        modules = (
+            module
+            for part in parts.values()
+            if isinstance(part, torch.nn.Module)
+            for module in part.modules()
+        )
         group = next(fsdp_groups(modules), None)
         if group:
             FSDP_TIMING.check(FSDPParamGroup=group)
             methods = FSDP_ON_HOST if self._is_on_host else FSDP_ON_DEVICE
-            self._hooks.push(FSDP_TIMING.decorate(type(group), **dict.fromkeys(methods, self._timed)))
+            self._hooks.push(
+                FSDP_TIMING.decorate(type(group), **dict.fromkeys(methods, self._timed))
+            )
             return
         FSDP_TIMING.check(torch=torch)
         if self._is_on_host:
-            self._hooks.push(FSDP_TIMING.decorate(torch.distributed.Work, wait=self._time_host_wait))
+            self._hooks.push(
+                FSDP_TIMING.decorate(torch.distributed.Work, wait=self._time_host_wait)
+            )
         else:
-            self._hooks.push(FSDP_TIMING.decorate(torch.cuda.Stream, wait_stream=self._time_stream_wait))
+            self._hooks.push(
+                FSDP_TIMING.decorate(torch.cuda.Stream, wait_stream=self._time_stream_wait)
+            )
 
     def _time_host_wait(self, wait: Any) -> Any:
         return torch.compiler.disable(STOPWATCH.timed(COMMUNICATION, wait))

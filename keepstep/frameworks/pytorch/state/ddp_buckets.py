@@ -1,8 +1,11 @@
-"""Keeps the order of DDP's gradient buckets across restarts, so that results stay exact with three or more ranks.
+"""Keeps the order of DDP's gradient buckets across restarts, so that results stay exact with three
+or more ranks.
 
-After the first backward pass, DDP rebuilds its buckets in the order in which gradients became ready. The position of an element in a bucket
-decides in which order the ranks' values are summed, and with three or more ranks that changes the last bits. So we record the order in the
-first pass, and after a restore replay it with a pass of zeros. Two ranks do not need this, because a + b equals b + a.
+After the first backward pass, DDP rebuilds its buckets in the order in which gradients became
+ready. The position of an element in a bucket decides in which order the ranks' values are summed,
+and with three or more ranks that changes the last bits. So we record the order in the first pass,
+and after a restore replay it with a pass of zeros. Two ranks do not need this, because a + b equals
+b + a.
 """
 
 from __future__ import annotations
@@ -16,13 +19,19 @@ from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 
 
 class BucketOrder:
-    """The order for one DDP module, as indices of its trainable parameters. ``known`` is None until the first pass."""
+    """The order for one DDP module, as indices of its trainable parameters.
+
+    ``known`` is None until the first pass.
+    """
 
     def __init__(self, ddp: DistributedDataParallel) -> None:
         self.ddp = ddp
         self.known: torch.Tensor | None = None
         self._recorded: dict[int, None] = {}
-        self._handles = [param.register_post_accumulate_grad_hook(self._recorder(i)) for i, param in enumerate(_trainable_parameters(ddp))]
+        self._handles = [
+            param.register_post_accumulate_grad_hook(self._recorder(i))
+            for i, param in enumerate(_trainable_parameters(ddp))
+        ]
 
     def _recorder(self, index: int) -> Any:
         def record(param: torch.Tensor) -> None:
@@ -43,7 +52,9 @@ class BucketOrder:
         self._handles = []
 
     def replay(self, order: torch.Tensor) -> None:
-        """Run a backward pass of zeros on all ranks, so that DDP builds the same buckets as before the restart."""
+        """Run a backward pass of zeros on all ranks, so that DDP builds the same buckets as before
+        the restart.
+        """
         ddp = self.ddp
         params = _trainable_parameters(self.ddp)
         self.set_order(order)
@@ -58,12 +69,18 @@ class BucketOrder:
             param.grad = None
 
 
-def track_bucket_orders(parts: dict[str, Any], earlier: dict[str, BucketOrder]) -> dict[str, BucketOrder]:
-    """Return the order of each DDP part that needs one, and reuse those in ``earlier`` whose module is unchanged."""
+def track_bucket_orders(
+    parts: dict[str, Any], earlier: dict[str, BucketOrder]
+) -> dict[str, BucketOrder]:
+    """Return the order of each DDP part that needs one, and reuse those in ``earlier`` whose module
+    is unchanged.
+    """
     found = {}
     for name, ddp in find_ddp_modules(parts).items():
         if _needs_order(ddp):
-            found[name] = earlier[name] if name in earlier and earlier[name].ddp is ddp else BucketOrder(ddp)
+            found[name] = (
+                earlier[name] if name in earlier and earlier[name].ddp is ddp else BucketOrder(ddp)
+            )
     return found
 
 

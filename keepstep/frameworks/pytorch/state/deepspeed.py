@@ -1,7 +1,9 @@
-"""Saves what a DeepSpeed engine holds besides its module: master weights, moments, loss scale, schedule and counters.
+"""Saves what a DeepSpeed engine holds besides its module: master weights, moments, loss scale,
+schedule and counters.
 
-Each update copies the master weights over the module's, so the module alone would lose all training. Each rank saves its flat partitions as
-they are, without a collective. They fit only the same number of ranks.
+Each update copies the master weights over the module's, so the module alone would lose all
+training. Each rank saves its flat partitions as they are, without a collective. They fit only the
+same number of ranks.
 """
 
 from __future__ import annotations
@@ -33,14 +35,20 @@ ORDERS = {"DeepSpeedZeroOptimizer": "round_robin_bit16_groups", "BF16_Optimizer"
 CHECK_FIRST = 3
 CHECK_EVERY = 100
 CHANGED_COPY = (
-    "Your script changed {} outside GatheredParameters. ZeRO 3 keeps that change only in a temporary copy, so a restart loses it. "
+    "Your script changed {} outside GatheredParameters. "
+    "ZeRO 3 keeps that change only in a temporary copy, so a restart loses it. "
     "Change it inside `with deepspeed.zero.GatheredParameters(param, modifier_rank=0)`"
 )
 
 
 def _counts_window(engine: Any) -> bool:
-    """Whether the engine decides which ``step`` updates. Newer versions can leave that to the script."""
-    return not hasattr(type(engine), "managed_gradient_accumulation") or bool(engine.managed_gradient_accumulation())
+    """Whether the engine decides which ``step`` updates.
+
+    Newer versions can leave that to the script.
+    """
+    return not hasattr(type(engine), "managed_gradient_accumulation") or bool(
+        engine.managed_gradient_accumulation()
+    )
 
 
 def has_open_window(engine: Any) -> bool:
@@ -54,7 +62,9 @@ def has_open_window(engine: Any) -> bool:
 
 def is_replicated(engine: Any) -> bool:
     """Whether all ranks hold the same whole parameters."""
-    return engine.dp_world_size == dist.get_world_size() and not (engine.has_moe_layers or engine.zero_optimization_partition_weights())
+    return engine.dp_world_size == dist.get_world_size() and not (
+        engine.has_moe_layers or engine.zero_optimization_partition_weights()
+    )
 
 
 def find_engine_state(part: Any) -> DeepSpeedState | None:
@@ -67,7 +77,10 @@ def find_engine_state(part: Any) -> DeepSpeedState | None:
 
 
 def is_saved_by(engines: Mapping[str, DeepSpeedState], part: Any) -> bool:
-    """Whether the part is an optimizer of these engines. Raises StateError if its engine is missing."""
+    """Whether the part is an optimizer of these engines.
+
+    Raises StateError if its engine is missing.
+    """
     inner = part.optimizer if isinstance_by_name(part, ACCELERATED) else part
     if any(inner is each for engine in engines.values() for each in engine.optimizers):
         return True
@@ -76,12 +89,18 @@ def is_saved_by(engines: Mapping[str, DeepSpeedState], part: Any) -> bool:
     if isinstance_by_name(inner, WRAPPER) or any(
         "get_full_hp_param" in vars(param) or vars(param).get("_z3_optimizer") for param in params
     ):
-        raise StateError("DeepSpeed trains it, and keeps the real weights in its engine. Pass that engine: run.restore(model=engine)")
+        raise StateError(
+            "DeepSpeed trains it, and keeps the real weights in its engine. "
+            "Pass that engine: run.restore(model=engine)"
+        )
     return False
 
 
 class ForwardPassWatch:
-    """Watches the forward passes of an engine that record gradients. ``warning`` describes a change that a restart would lose."""
+    """Watches the forward passes of an engine that record gradients.
+
+    ``warning`` describes a change that a restart would lose.
+    """
 
     def __init__(self, engine: Any) -> None:
         self.warning: str | None = None
@@ -89,7 +108,9 @@ class ForwardPassWatch:
         self._update = None
         self._updates_seen = 0
         # Gathering rounds the weights.
-        is_lossy = getattr(engine, "torch_autocast_enabled", bool)() or engine.zero_quantized_weights()
+        is_lossy = (
+            getattr(engine, "torch_autocast_enabled", bool)() or engine.zero_quantized_weights()
+        )
         self._compares = engine.zero_optimization_partition_weights() and not is_lossy
         engine.keepstep_passes = self
         engine.register_forward_pre_hook(torch.compiler.disable(self._before))
@@ -106,16 +127,24 @@ class ForwardPassWatch:
 
 
 class DeepSpeedState:
-    """``optimizers`` has all objects that a script may know as the engine's optimizer. Raises StateError."""
+    """``optimizers`` has all objects that a script may know as the engine's optimizer.
+
+    Raises StateError.
+    """
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
         self.module = engine.module
         # None: fp32 without ZeRO.
-        self._wrapper: Any = None if engine.optimizer is engine.basic_optimizer else engine.optimizer
+        self._wrapper: Any = (
+            None if engine.optimizer is engine.basic_optimizer else engine.optimizer
+        )
         if self._wrapper is not None:
             _check(self._wrapper)
-        bases = getattr(self._wrapper, "optimizer", engine.optimizer), getattr(self._wrapper, "backup_optimizer", None)
+        bases = (
+            getattr(self._wrapper, "optimizer", engine.optimizer),
+            getattr(self._wrapper, "backup_optimizer", None),
+        )
         # The second one serves a partial offload.
         self._bases = [base for base in bases if base is not None]
         self.optimizers = [engine.optimizer, engine.basic_optimizer, *self._bases]
@@ -123,17 +152,27 @@ class DeepSpeedState:
         if isinstance_by_name(self._bases[0], "deepspeed.ops.adam.DeepSpeedCPUAdam"):
             ENGINE_STATE.check(DeepSpeedCPUAdam=self._bases[0])
             self._bases[0].register_step_pre_hook(_forget_powers)
-        self.passes: ForwardPassWatch = vars(engine).get("keepstep_passes") or ForwardPassWatch(engine)
+        self.passes: ForwardPassWatch = vars(engine).get("keepstep_passes") or ForwardPassWatch(
+            engine
+        )
 
     def awaits_step(self) -> bool:
-        """Whether no ``engine.step`` has followed the newest pass. A script may accumulate in this way, which the engine does not count."""
+        """Whether no ``engine.step`` has followed the newest pass.
+
+        A script may accumulate in this way, which the engine does not count.
+        """
         return bool(self.passes.micro_step == self._engine.micro_steps)
 
     def _describe(self) -> dict[str, Any]:
         """Return what must stay the same for the flat partitions to keep their meaning."""
         names = {id(param): name for name, param in self.module.named_parameters()}
-        groups = getattr(self._wrapper, ORDERS.get(type(self._wrapper).__name__, "fp16_groups"), None) or [self.list_updated()]
-        order = [[names.get(id(param)) for param in group] for group in groups], getattr(self._wrapper, "round_robin_bit16_offsets", None)
+        groups = getattr(
+            self._wrapper, ORDERS.get(type(self._wrapper).__name__, "fp16_groups"), None
+        ) or [self.list_updated()]
+        order = (
+            [[names.get(id(param)) for param in group] for group in groups],
+            getattr(self._wrapper, "round_robin_bit16_offsets", None),
+        )
         return {
             "number of ranks": dist.get_world_size(),
             "optimizer": type(self._engine.optimizer).__name__,
@@ -141,8 +180,13 @@ class DeepSpeedState:
         }
 
     def list_updated(self) -> list[torch.Tensor]:
-        """Return the tensors that the optimizer updates. In stage 3, its groups are empty between updates."""
-        return getattr(self._wrapper, "fp32_partitioned_groups_flat", None) or list_parameters(self._bases[0])
+        """Return the tensors that the optimizer updates.
+
+        In stage 3, its groups are empty between updates.
+        """
+        return getattr(self._wrapper, "fp32_partitioned_groups_flat", None) or list_parameters(
+            self._bases[0]
+        )
 
     def _tensors(self) -> dict[str, Any]:
         updated = self.list_updated()
@@ -152,46 +196,88 @@ class DeepSpeedState:
     def steady(self) -> list[torch.Tensor]:
         """Return the master weights and the moments."""
         found = self._tensors()
-        moments = (value for entries in found["moments"] for entry in entries for value in entry.values())
+        moments = (
+            value for entries in found["moments"] for entry in entries for value in entry.values()
+        )
         return [*found["masters"], *filter(torch.is_tensor, moments)]
 
     def _scale(self) -> dict[str, Any]:
         return {} if self._wrapper is None else vars(_find_loss_scaler(self._wrapper))
 
     def _helpers(self) -> dict[str, Any]:
-        scaler = getattr(self._engine, "torch_autocast_z0_gradscaler", None) or getattr(self._wrapper, "torch_autocast_gradscaler", None)
-        return {name: each for name, each in {"scheduler": self._engine.lr_scheduler, "scaler": scaler}.items() if each is not None}
+        scaler = getattr(self._engine, "torch_autocast_z0_gradscaler", None) or getattr(
+            self._wrapper, "torch_autocast_gradscaler", None
+        )
+        return {
+            name: each
+            for name, each in {"scheduler": self._engine.lr_scheduler, "scaler": scaler}.items()
+            if each is not None
+        }
 
     def state(self) -> dict[str, Any]:
         """Return an entry for the state of the engine's module. Tensors are not copied."""
         if getattr(self._wrapper, "offloaded_states", None):
-            raise StateError("run.step: engine.offload_states has moved the state away. Call run.step before it, or after reload_states")
+            raise StateError(
+                "run.step: engine.offload_states has moved the state away. "
+                "Call run.step before it, or after reload_states"
+            )
         rest = {
             "layout": self._layout,
-            "groups": [[{key: group[key] for key in group if key != "params"} for group in base.param_groups] for base in self._bases],
+            "groups": [
+                [
+                    {key: group[key] for key in group if key != "params"}
+                    for group in base.param_groups
+                ]
+                for base in self._bases
+            ],
             "scale": {name: value for name, value in self._scale().items() if name in SCALE},
             "counters": {name: getattr(self._engine, name) for name in COUNTERS},
         }
-        return {ENGINE: self._tensors() | rest | {name: helper.state_dict() for name, helper in self._helpers().items()}}
+        return {
+            ENGINE: self._tensors()
+            | rest
+            | {name: helper.state_dict() for name, helper in self._helpers().items()}
+        }
 
-    def load(self, saved: dict[str, Any] | None, places: DevicePlacement, device: torch.device) -> None:
+    def load(
+        self, saved: dict[str, Any] | None, places: DevicePlacement, device: torch.device
+    ) -> None:
         """Restore the entry ``ENGINE``. Raises StateError, KeyError."""
         if saved is None:
-            raise StateError("it was saved without a DeepSpeed engine. Export its weights, and load them before deepspeed.initialize")
+            raise StateError(
+                "it was saved without a DeepSpeed engine. "
+                "Export its weights, and load them before deepspeed.initialize"
+            )
         for name, now in self._layout.items():
             if saved["layout"][name] != now:
-                raise StateError(f"the {name} was {saved['layout'][name]}, but is now {now}. DeepSpeed's partitions need the same one")
+                raise StateError(
+                    f"the {name} was {saved['layout'][name]}, but is now {now}. "
+                    "DeepSpeed's partitions need the same one"
+                )
         live = self._tensors()
         state = restore_placement({ENGINE: saved}, places, device, {ENGINE: live})[ENGINE]
-        if not all(write_in_place(*pair) for pair in zip(live["masters"], state["masters"], strict=True)):
-            raise StateError("DeepSpeed's master weights had another size or type. Keep the model and the precision")
-        for base, entries, groups in zip(self._bases, state["moments"], state["groups"], strict=True):
+        if not all(
+            write_in_place(*pair) for pair in zip(live["masters"], state["masters"], strict=True)
+        ):
+            raise StateError(
+                "DeepSpeed's master weights had another size or type. "
+                "Keep the model and the precision"
+            )
+        for base, entries, groups in zip(
+            self._bases, state["moments"], state["groups"], strict=True
+        ):
             for param, entry in zip(self.list_updated(), entries, strict=True):
-                base.state[param] = {key: _move_to_parameter(param, value) for key, value in entry.items()}
+                base.state[param] = {
+                    key: _move_to_parameter(param, value) for key, value in entry.items()
+                }
             for group, values in zip(base.param_groups, groups, strict=True):
                 group.update(values)
-        self._scale().update({name: value for name, value in state["scale"].items() if name in SCALE})
-        vars(self._engine).update({name: value for name, value in state["counters"].items() if name in COUNTERS})
+        self._scale().update(
+            {name: value for name, value in state["scale"].items() if name in SCALE}
+        )
+        vars(self._engine).update(
+            {name: value for name, value in state["counters"].items() if name in COUNTERS}
+        )
         for name, helper in self._helpers().items():
             helper.load_state_dict(state[name])
 
@@ -199,26 +285,43 @@ class DeepSpeedState:
 def _check(wrapper: Any) -> None:
     kind = type(wrapper).__name__
     if kind not in ENGINE_STATE.needs:
-        raise StateError(f"KeepStep cannot save DeepSpeed's {kind}. Use plain ZeRO, with or without offload_optimizer")
+        raise StateError(
+            f"KeepStep cannot save DeepSpeed's {kind}. "
+            "Use plain ZeRO, with or without offload_optimizer"
+        )
     ENGINE_STATE.check(**{kind: wrapper})
     if kind != "BF16_Optimizer":
         ENGINE_STATE.check(LossScaler=_find_loss_scaler(wrapper))
-    if getattr(wrapper, "swap_optimizer", False) or getattr(wrapper, "params_in_nvme_and_cpu", False):
-        raise StateError("KeepStep cannot save what DeepSpeed offloads to NVMe. Offload to the device `cpu`")
+    if getattr(wrapper, "swap_optimizer", False) or getattr(
+        wrapper, "params_in_nvme_and_cpu", False
+    ):
+        raise StateError(
+            "KeepStep cannot save what DeepSpeed offloads to NVMe. Offload to the device `cpu`"
+        )
 
 
 def _find_loss_scaler(wrapper: Any) -> Any:
-    """Return the object that has the fields ``SCALE``. In older versions, an fp16 optimizer without ZeRO has them itself."""
+    """Return the object that has the fields ``SCALE``.
+
+    In older versions, an fp16 optimizer without ZeRO has them itself.
+    """
     return getattr(wrapper, "loss_scaler", None) or getattr(wrapper, "loss_scale_config", wrapper)
 
 
 def _move_to_parameter(param: torch.Tensor, value: Any) -> Any:
     """Move a moment to its parameter, because a retry may have turned offloading on or off."""
-    return match_strides(param, value.to(param.device)) if torch.is_tensor(value) and value.shape == param.shape else value
+    return (
+        match_strides(param, value.to(param.device))
+        if torch.is_tensor(value) and value.shape == param.shape
+        else value
+    )
 
 
 def _forget_powers(optimizer: Any, *_: Any) -> None:
-    """Make DeepSpeedCPUAdam compute beta ** step, as it does after a restart. Otherwise its C++ code keeps a product, which rounds."""
+    """Make DeepSpeedCPUAdam compute beta ** step, as it does after a restart.
+
+    Otherwise its C++ code keeps a product, which rounds.
+    """
     dummies = torch.zeros(4, 1, dtype=torch.float32, device="cpu")
     # Other betas reset the product.
     optimizer.ds_opt_adam.adam_update(optimizer.opt_id, 1, 0.0, 0.0, 0.0, 1.0, 0.0, False, *dummies)

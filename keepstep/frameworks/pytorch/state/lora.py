@@ -1,4 +1,6 @@
-"""Describes the LoRA adapter of a PEFT model, so that ``checkpoints.lora`` can export it without the script."""
+"""Describes the LoRA adapter of a PEFT model, so that ``checkpoints.lora`` can export it without
+the script.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +18,22 @@ _WRAPPERS = re.compile(r"\b(?:_fsdp_wrapped_module|_checkpoint_wrapped_module|_o
 
 
 def describe_lora_adapters(parts: dict[str, Any]) -> dict[str, str]:
-    """Return a note for each part that has exactly one active LoRA adapter. It is one JSON text, which is cheap to save at each step."""
+    """Return a note for each part that has exactly one active LoRA adapter.
+
+    It is one JSON text, which is cheap to save at each step.
+    """
     notes = {}
     for name, part in parts.items() if "peft" in sys.modules else ():
         models: list[Any] = (
-            [each for each in part.modules() if isinstance_by_name(each, "peft.PeftModel")] if isinstance(part, torch.nn.Module) else []
+            [each for each in part.modules() if isinstance_by_name(each, "peft.PeftModel")]
+            if isinstance(part, torch.nn.Module)
+            else []
         )
         adapters = [(model, adapter) for model in models for adapter in model.active_adapters]
         if len(adapters) == 1 and (note := _describe_adapter(*adapters[0])):
-            notes[name] = json.dumps(note, default=lambda value: sorted(value) if isinstance(value, set) else str(value))
+            notes[name] = json.dumps(
+                note, default=lambda value: sorted(value) if isinstance(value, set) else str(value)
+            )
     return notes
 
 
@@ -32,18 +41,38 @@ def _describe_adapter(model: Any, adapter: str) -> dict[str, Any] | None:
     config = model.peft_config.get(adapter)
     if getattr(config, "peft_type", None) != "LORA":
         return None
-    resized = {id(param) for layer in _resized_embeddings(model.get_base_model()) for param in layer.parameters()}
+    resized = {
+        id(param)
+        for layer in _resized_embeddings(model.get_base_model())
+        for param in layer.parameters()
+    }
     named = model.named_parameters(remove_duplicate=False)
-    changed = [_WRAPPERS.sub("", name) for name, param in named if param.requires_grad or id(param) in resized]
-    return {"adapter": adapter, "config": config.to_dict(), "others": [name for name in changed if not adapter_weight_name(name, adapter)]}
+    changed = [
+        _WRAPPERS.sub("", name)
+        for name, param in named
+        if param.requires_grad or id(param) in resized
+    ]
+    return {
+        "adapter": adapter,
+        "config": config.to_dict(),
+        "others": [name for name in changed if not adapter_weight_name(name, adapter)],
+    }
 
 
 def _resized_embeddings(model: Any) -> list[Any]:
     """Return the embeddings if the script has added tokens. The base model lacks their rows."""
     try:
-        original = type(model.config).from_pretrained(model.name_or_path, local_files_only=True) if model.name_or_path else model.config
+        original = (
+            type(model.config).from_pretrained(model.name_or_path, local_files_only=True)
+            if model.name_or_path
+            else model.config
+        )
         if original.get_text_config().vocab_size == model.config.get_text_config().vocab_size:
             return []
-        return [layer for layer in (model.get_input_embeddings(), model.get_output_embeddings()) if layer is not None]
+        return [
+            layer
+            for layer in (model.get_input_embeddings(), model.get_output_embeddings())
+            if layer is not None
+        ]
     except Exception:  # it is not a pretrained language model; its code may raise anything
         return []

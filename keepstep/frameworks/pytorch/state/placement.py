@@ -1,4 +1,7 @@
-"""Notes which tensors of a tree are on an accelerator, so that a restore can put them there again. Snapshots hold only their bytes."""
+"""Notes which tensors of a tree are on an accelerator, so that a restore can put them there again.
+
+Snapshots hold only their bytes.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ DevicePlacement = dict[int, list[str]]
 
 
 def record_placement(tree: Any, device: torch.device) -> tuple[Any, DevicePlacement]:
-    """Return (the tree with a node for each tensor subclass, where its tensors are). ``device`` is the rank's. Raises StateError."""
+    """Return (the tree with a node for each tensor subclass, where its tensors are).
+
+    ``device`` is the rank's. Raises StateError.
+    """
     places: DevicePlacement = {}
     tensors = [(path, leaf) for path, leaf in iter_leaves(tree) if isinstance(leaf, torch.Tensor)]
     for path, tensor in tensors if device != CPU else ():
@@ -29,25 +35,42 @@ def record_placement(tree: Any, device: torch.device) -> tuple[Any, DevicePlacem
             places.setdefault(tensor.device.index - device.index, []).append(format_path(path))
     if not PLAIN.issuperset(type(tensor) for _, tensor in tensors):
         # A restore would lack its mesh.
-        tree = _map_tree(tree, lambda _, leaf: leaf if isinstance(leaf, DTensor) else tensor_to_node(leaf))
+        tree = _map_tree(
+            tree, lambda _, leaf: leaf if isinstance(leaf, DTensor) else tensor_to_node(leaf)
+        )
     return tree, places
 
 
-def restore_placement(tree: Any, places: DevicePlacement, device: torch.device, given: Any = None, replaced: Collection[str] = ()) -> Any:
-    """Undo ``record_placement``. Without an accelerator, all tensors stay on the CPU. Raises StateError.
+def restore_placement(
+    tree: Any,
+    places: DevicePlacement,
+    device: torch.device,
+    given: Any = None,
+    replaced: Collection[str] = (),
+) -> Any:
+    """Undo ``record_placement``.
 
-    To save memory, it fills and uses the tensors of the tree ``given``, except for the ``replaced`` ones."""
+    Without an accelerator, all tensors stay on the CPU. Raises StateError. To save memory, it fills
+    and uses the tensors of the tree ``given``, except for the ``replaced`` ones.
+    """
     devices: dict[str, torch.device] = {}
     for offset, paths in places.items() if device != CPU else ():
-        devices |= dict.fromkeys(paths, torch.device(device.type, (device.index + offset) % torch.accelerator.device_count()))
+        devices |= dict.fromkeys(
+            paths,
+            torch.device(device.type, (device.index + offset) % torch.accelerator.device_count()),
+        )
 
     def place(path: TreePath, leaf: Any) -> Any:
         target = devices.get(format_path(path), CPU)
-        value = fit_layout(format_path(path), leaf, None, target) if is_subclass_node(leaf) else leaf
+        value = (
+            fit_layout(format_path(path), leaf, None, target) if is_subclass_node(leaf) else leaf
+        )
         if not isinstance(value, torch.Tensor | SavedArray):
             return value
         live = leaf_at(given, path)
-        may_fill = (not isinstance(live, torch.Tensor) or live.device == target) and format_path(path) not in replaced
+        may_fill = (not isinstance(live, torch.Tensor) or live.device == target) and format_path(
+            path
+        ) not in replaced
         if isinstance(value, SavedArray):
             if may_fill and value.can_fill(live) and live.shape == value.shape:
                 reads.add(value, live)

@@ -1,4 +1,7 @@
-"""Chooses what a sketch samples of a module or an optimizer. Their ``state_dict`` would take too long at every step."""
+"""Chooses what a sketch samples of a module or an optimizer.
+
+Their ``state_dict`` would take too long at every step.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,13 @@ from torch.nn.parameter import is_lazy
 from keepstep.frameworks.pytorch.state.deepspeed import DeepSpeedState
 from keepstep.frameworks.pytorch.wrappers import unwrap_module
 from keepstep.state.arrays import is_number, local_size
-from keepstep.verification.selection import MAJOR_ARRAYS, MINOR_ARRAYS, NUMBERS, choose_arrays, pick_evenly
+from keepstep.verification.selection import (
+    MAJOR_ARRAYS,
+    MINOR_ARRAYS,
+    NUMBERS,
+    choose_arrays,
+    pick_evenly,
+)
 from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
 
 
@@ -22,14 +31,21 @@ def choose_from_module(module: torch.nn.Module) -> LeafSelector:
     others = []
     for prefix, owner in unwrap_module(module).named_modules():
         for key, tensor in (*owner._parameters.items(), *owner._buffers.items()):
-            if tensor is None or is_lazy(tensor) or not local_size(tensor) or key in owner._non_persistent_buffers_set:
+            if (
+                tensor is None
+                or is_lazy(tensor)
+                or not local_size(tensor)
+                or key in owner._non_persistent_buffers_set
+            ):
                 continue
             path = f"{prefix}.{key}" if prefix else key
             if tensor.requires_grad:
                 trained[path] = tensor
             elif tensor.is_floating_point():
                 others.append(path)
-    chosen = choose_arrays(trained, ReadingKind.WEIGHT) | dict.fromkeys(pick_evenly(others, MINOR_ARRAYS), ReadingKind.ARRAY)
+    chosen = choose_arrays(trained, ReadingKind.WEIGHT) | dict.fromkeys(
+        pick_evenly(others, MINOR_ARRAYS), ReadingKind.ARRAY
+    )
     getters = [(f"/{path}", kind, attrgetter(path)) for path, kind in chosen.items()]
 
     def select(part: Any) -> SelectedLeaves:
@@ -40,10 +56,22 @@ def choose_from_module(module: torch.nn.Module) -> LeafSelector:
 
 
 def choose_from_optimizer(optimizer: Any) -> LeafSelector:
-    """Choose the rates, and the first state of two matrices. A momentum shows another batch far more clearly than the weights do."""
+    """Choose the rates, and the first state of two matrices.
+
+    A momentum shows another batch far more clearly than the weights do.
+    """
     groups = enumerate(optimizer.param_groups)
-    params = {(i, j): param for i, group in groups for j, param in enumerate(group["params"]) if optimizer.state.get(param)}
-    places = [place for place, kind in choose_arrays(params, ReadingKind.ARRAY).items() if kind is ReadingKind.ARRAY]
+    params = {
+        (i, j): param
+        for i, group in groups
+        for j, param in enumerate(group["params"])
+        if optimizer.state.get(param)
+    }
+    places = [
+        place
+        for place, kind in choose_arrays(params, ReadingKind.ARRAY).items()
+        if kind is ReadingKind.ARRAY
+    ]
     if len(places) == MAJOR_ARRAYS:
         places = places[1:-1]  # a batch touches few rows of an embedding or a head
 

@@ -1,4 +1,6 @@
-"""Announces whatever is about to change or free the tensors of a copy in the background, or to make an alias that could."""
+"""Announces whatever is about to change or free the tensors of a copy in the background, or to make
+an alias that could.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ from keepstep.patches.pytorch import BACKGROUND_COPIES
 def announce_updates(gate: CopyGate) -> contextlib.ExitStack | None:
     """See ``FrameworkAdapter.announce``."""
     with contextlib.ExitStack() as hooks:
-        BACKGROUND_COPIES.attempt(lambda: [hooks.enter_context(hook) for hook in _install_hooks(gate)])
+        BACKGROUND_COPIES.attempt(
+            lambda: [hooks.enter_context(hook) for hook in _install_hooks(gate)]
+        )
         return hooks.pop_all() if BACKGROUND_COPIES.is_on else None
 
 
@@ -39,15 +43,24 @@ def _install_hooks(gate: CopyGate) -> Iterator[Any]:
         # It changes some moments before its optimizer's step.
         yield ENGINE_UPDATES.decorate(engine, _take_model_step=changing)
     # Version counters miss writes through these aliases.
-    aliases = {name: _GuardedMethod(name, torch.compiler.disable(partial(_before_use, gate))) for name in ("numpy", "__dlpack__")}
+    aliases = {
+        name: _GuardedMethod(name, torch.compiler.disable(partial(_before_use, gate)))
+        for name in ("numpy", "__dlpack__")
+    }
     yield BACKGROUND_COPIES.replace(
-        torch.Tensor, data=_GuardedProperty("data", torch.compiler.disable(partial(_before_data, gate))), **aliases
+        torch.Tensor,
+        data=_GuardedProperty("data", torch.compiler.disable(partial(_before_data, gate))),
+        **aliases,
     )
     yield BACKGROUND_COPIES.decorate(DTensor, to_local=partial(_guard_to_local, gate))
     # It may hold an update, and runs no hook.
     for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):
-        yield BACKGROUND_COPIES.decorate(graph, replay=changing, capture_begin=partial(_prepend_call, gate.before_capture))
-    yield BACKGROUND_COPIES.decorate(torch.UntypedStorage, resize_=freeing, _share_fd_cpu_=freeing, _share_filename_cpu_=freeing)
+        yield BACKGROUND_COPIES.decorate(
+            graph, replay=changing, capture_begin=partial(_prepend_call, gate.before_capture)
+        )
+    yield BACKGROUND_COPIES.decorate(
+        torch.UntypedStorage, resize_=freeing, _share_fd_cpu_=freeing, _share_filename_cpu_=freeing
+    )
     yield BACKGROUND_COPIES.decorate(torch.Tensor, resize_=freeing, resize_as_=freeing)
 
 
@@ -94,7 +107,9 @@ def _is_fullgraph() -> bool:
 class _GuardedMethod:
     """Calls ``before`` with each tensor whose attribute ``name`` is used.
 
-    ``torch.Tensor`` itself still gives the original, because subclasses look that up in their tables."""
+    ``torch.Tensor`` itself still gives the original, because subclasses look that up in their
+    tables.
+    """
 
     def __init__(self, name: str, before: Callable[[Any], None]) -> None:
         self._name = name
@@ -165,11 +180,18 @@ def _guard_freeing_method(gate: CopyGate, method: Any) -> Any:
 
 
 def _guard_to_local(gate: CopyGate, to_local: Any) -> Any:
-    """Wrap ``DTensor.to_local``. The shard of a detached DTensor, as in a ``state_dict``, has a version counter of its own."""
+    """Wrap ``DTensor.to_local``.
+
+    The shard of a detached DTensor, as in a ``state_dict``, has a version counter of its own.
+    """
 
     @wraps(to_local)
     def call(tensor: Any, *args: Any, **options: Any) -> Any:
-        if not (torch.compiler.is_compiling() or tensor.requires_grad or isinstance(tensor, torch.nn.Parameter)):
+        if not (
+            torch.compiler.is_compiling()
+            or tensor.requires_grad
+            or isinstance(tensor, torch.nn.Parameter)
+        ):
             _before_use(gate, tensor._local_tensor)
         return to_local(tensor, *args, **options)
 

@@ -8,12 +8,23 @@ from typing import Any
 from sqlalchemy import Connection, Engine, bindparam, delete, insert, select, update
 
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
-from orchestrator.adapters.db.repositories.revocation import forget_expired, lock_creator, revoke_beyond_role, revoke_tokens
+from orchestrator.adapters.db.repositories.revocation import (
+    forget_expired,
+    lock_creator,
+    revoke_beyond_role,
+    revoke_tokens,
+)
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_column
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import OWNERS, PROJECTS, STORED_ITEMS, TOKENS, USERS
-from orchestrator.core.access.permissions import ALL_PROJECTS, Permission, TokenRecord, UserRecord, UserRole
+from orchestrator.core.access.permissions import (
+    ALL_PROJECTS,
+    Permission,
+    TokenRecord,
+    UserRecord,
+    UserRole,
+)
 from orchestrator.core.model.projects import Project
 
 _TOKEN = [column for column in TOKENS.columns if column.name != "sha256"]
@@ -22,22 +33,32 @@ _BY = {name: _WITH_USER.where(TOKENS.c[name] == bindparam("given")) for name in 
 
 
 class SqlAccounts:
-    """Every method is one transaction. Thread-safe. Raises Unavailable. Methods that end tokens return like ``revoke_tokens``."""
+    """Every method is one transaction.
+
+    Thread-safe. Raises Unavailable. Methods that end tokens return like ``revoke_tokens``.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     def users(self) -> list[UserRecord]:
         with read_transaction(self._engine) as connection:
-            return [_user(found) for found in connection.execute(select(USERS).order_by(USERS.c.name))]
+            return [
+                _user(found) for found in connection.execute(select(USERS).order_by(USERS.c.name))
+            ]
 
     def user(self, name: str) -> UserRecord | None:
         with read_transaction(self._engine) as connection:
-            found = connection.execute(select(USERS).where(USERS.c.name == escape_column(name))).first()
+            found = connection.execute(
+                select(USERS).where(USERS.c.name == escape_column(name))
+            ).first()
         return None if found is None else _user(found)
 
     def add_user(self, user: UserRecord, token: TokenRecord, sha256: str) -> bool:
-        """Add a user with a first token, and any of their projects that is new. Return False if the name is taken."""
+        """Add a user with a first token, and any of their projects that is new.
+
+        Return False if the name is taken.
+        """
         with write_transaction(self._engine) as connection:
             lock_creator(connection, token.created_with, Permission.ADMINISTER)
             if not insert_new(connection, USERS, [encode_row(USERS, user)], ("name",)):
@@ -47,17 +68,28 @@ class SqlAccounts:
         return True
 
     def save_user(self, user: UserRecord, token_id: str | None) -> list[str]:
-        """Change a user, and end what only their old role could create. Raises Forbidden unless ``token_id`` is still an admin's."""
+        """Change a user, and end what only their old role could create.
+
+        Raises Forbidden unless ``token_id`` is still an admin's.
+        """
         with write_transaction(self._engine) as connection:
             lock_creator(connection, token_id, Permission.ADMINISTER)
             _add_projects(connection, user)
-            connection.execute(update(USERS).where(USERS.c.name == user.name), encode_row(USERS, user, ("role", "projects")))
+            connection.execute(
+                update(USERS).where(USERS.c.name == user.name),
+                encode_row(USERS, user, ("role", "projects")),
+            )
             return revoke_beyond_role(connection, user)
 
     def remove_user(self, name: str) -> list[str]:
-        """Remove a user with all tokens. A later user of that name does not inherit their uploads."""
+        """Remove a user with all tokens.
+
+        A later user of that name does not inherit their uploads.
+        """
         with write_transaction(self._engine) as connection:
-            connection.execute(delete(OWNERS).where(OWNERS.c.owner.in_([f"user:{name}", f"sender:{name}"])))
+            connection.execute(
+                delete(OWNERS).where(OWNERS.c.owner.in_([f"user:{name}", f"sender:{name}"]))
+            )
             connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.user == name))
             ended = revoke_tokens(connection, TOKENS.c.user == name)
             connection.execute(delete(USERS).where(USERS.c.name == name))
@@ -65,12 +97,25 @@ class SqlAccounts:
 
     def tokens(self, user: str | None) -> list[TokenRecord]:
         """Return the tokens of a user, or (None) of all, oldest first."""
-        query = select(*_TOKEN).where(*([] if user is None else [TOKENS.c.user == user])).order_by(TOKENS.c.created_at, TOKENS.c.id)
+        query = (
+            select(*_TOKEN)
+            .where(*([] if user is None else [TOKENS.c.user == user]))
+            .order_by(TOKENS.c.created_at, TOKENS.c.id)
+        )
         with read_transaction(self._engine) as connection:
             return [TokenRecord(**found) for found in connection.execute(query).mappings()]
 
-    def add_token(self, token: TokenRecord, sha256: str, expired_before: float, needs: Permission = Permission.VIEW) -> None:
-        """Add a token, and forget those that expired long ago. Raises Forbidden if its creator has lost the permission ``needs``."""
+    def add_token(
+        self,
+        token: TokenRecord,
+        sha256: str,
+        expired_before: float,
+        needs: Permission = Permission.VIEW,
+    ) -> None:
+        """Add a token, and forget those that expired long ago.
+
+        Raises Forbidden if its creator has lost the permission ``needs``.
+        """
         with write_transaction(self._engine) as connection:
             lock_creator(connection, token.created_with, needs)
             forget_expired(connection, expired_before)
@@ -86,17 +131,28 @@ class SqlAccounts:
             found = connection.execute(_BY[by], {"given": escape_column(given)}).first()
         if found is None:
             return None
-        return TokenRecord(**{column.name: item for column, item in zip(_TOKEN, found, strict=False)}), _user(found[len(_TOKEN) :])
+        return TokenRecord(
+            **{column.name: item for column, item in zip(_TOKEN, found, strict=False)}
+        ), _user(found[len(_TOKEN) :])
 
     def note_use(self, token_id: str, now: float) -> None:
         with write_transaction(self._engine) as connection:
-            connection.execute(update(TOKENS).where(TOKENS.c.id == token_id).values(last_used_at=now))
+            connection.execute(
+                update(TOKENS).where(TOKENS.c.id == token_id).values(last_used_at=now)
+            )
 
 
 def _user(columns: Sequence[Any]) -> UserRecord:
     found = decode_columns(USERS, name_columns(USERS, columns))
-    return UserRecord(found["name"], UserRole(found["role"]), tuple(found["projects"]), found["created_at"])
+    return UserRecord(
+        found["name"], UserRole(found["role"]), tuple(found["projects"]), found["created_at"]
+    )
 
 
 def _add_projects(connection: Connection, user: UserRecord) -> None:
-    insert_new(connection, PROJECTS, [encode_row(PROJECTS, Project(name)) for name in user.projects if name != ALL_PROJECTS], ("name",))
+    insert_new(
+        connection,
+        PROJECTS,
+        [encode_row(PROJECTS, Project(name)) for name in user.projects if name != ALL_PROJECTS],
+        ("name",),
+    )

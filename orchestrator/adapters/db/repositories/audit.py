@@ -29,19 +29,31 @@ class SqlAudit:
     def finish(self, entry_id: int, status: int, facts: Mapping[str, str]) -> None:
         with write_transaction(self._engine) as connection:
             connection.execute(
-                update(AUDIT).where(AUDIT.c.id == entry_id), {"status": status, **{k: escape_column(v) for k, v in facts.items()}}
+                update(AUDIT).where(AUDIT.c.id == entry_id),
+                {"status": status, **{k: escape_column(v) for k, v in facts.items()}},
             )
 
-    def page(self, filters: Mapping[str, str], since: float | None, limit: int, after: str | None) -> tuple[list[AuditRecord], str | None]:
+    def page(
+        self, filters: Mapping[str, str], since: float | None, limit: int, after: str | None
+    ) -> tuple[list[AuditRecord], str | None]:
         """Return entries with these values, newest first, and the next cursor. Raises BadCursor."""
-        query = select(AUDIT).filter_by(**{name: escape_column(wanted) for name, wanted in filters.items()})
+        query = select(AUDIT).filter_by(
+            **{name: escape_column(wanted) for name, wanted in filters.items()}
+        )
         if since is not None:
             query = query.where(AUDIT.c.at >= since)
         if after is not None:
             query = query.where(AUDIT.c.id < cursors.decode_cursor("audit", after, (int,))[0])
         with read_transaction(self._engine) as connection:
-            found = [AuditRecord(**entry) for entry in connection.execute(query.order_by(AUDIT.c.id.desc()).limit(limit + 1)).mappings()]
-        return found[:limit], cursors.encode_cursor("audit", (found[limit - 1].id or 0,)) if len(found) > limit else None
+            found = [
+                AuditRecord(**entry)
+                for entry in connection.execute(
+                    query.order_by(AUDIT.c.id.desc()).limit(limit + 1)
+                ).mappings()
+            ]
+        return found[:limit], cursors.encode_cursor("audit", (found[limit - 1].id or 0,)) if len(
+            found
+        ) > limit else None
 
 
 def add_entries(connection: Connection, entries: Iterable[AuditRecord]) -> None:

@@ -31,21 +31,42 @@ class SqlCapacity:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def sums(self, since: float, until: float, price_changes: Collection[float]) -> list[CapacitySum]:
-        """Return the oldest first. No sum reaches across one of ``price_changes``. Times are Unix seconds."""
+    def sums(
+        self, since: float, until: float, price_changes: Collection[float]
+    ) -> list[CapacitySum]:
+        """Return the oldest first.
+
+        No sum reaches across one of ``price_changes``. Times are Unix seconds.
+        """
         start = CAPACITY.c.start
-        query = select(func.min(start), CAPACITY.c.labels, *(func.sum(CAPACITY.c[name]) for name in _AMOUNTS))
-        query = query.where(start >= since, start < until).group_by(CAPACITY.c.day, CAPACITY.c.labels).order_by(func.min(start))
+        query = select(
+            func.min(start), CAPACITY.c.labels, *(func.sum(CAPACITY.c[name]) for name in _AMOUNTS)
+        )
+        query = (
+            query.where(start >= since, start < until)
+            .group_by(CAPACITY.c.day, CAPACITY.c.labels)
+            .order_by(func.min(start))
+        )
         if price_changes:
-            query = query.group_by(case(*((start < at, number) for number, at in enumerate(sorted(price_changes)))))
+            query = query.group_by(
+                case(*((start < at, number) for number, at in enumerate(sorted(price_changes))))
+            )
         with read_transaction(self._engine) as connection:
             found = connection.execute(query).all()
-        return [CapacitySum(at, tuple(json.loads(labels).items()), GpuCapacity(*amounts)) for at, labels, *amounts in found]
+        return [
+            CapacitySum(at, tuple(json.loads(labels).items()), GpuCapacity(*amounts))
+            for at, labels, *amounts in found
+        ]
 
     def first_record(self) -> float | None:
-        """Return the start of the first hour with a record of capacity or of a job, in Unix seconds."""
+        """Return the start of the first hour with a record of capacity or of a job, in Unix
+        seconds.
+        """
         with read_transaction(self._engine) as connection:
-            starts = [connection.execute(select(func.min(table.c.start))).scalar() for table in (CAPACITY, PERIODS)]
+            starts = [
+                connection.execute(select(func.min(table.c.start))).scalar()
+                for table in (CAPACITY, PERIODS)
+            ]
         return min((start // HOUR * HOUR for start in starts if start is not None), default=None)
 
 

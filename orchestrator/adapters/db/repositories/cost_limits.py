@@ -37,14 +37,25 @@ class SqlCostLimits:
         notices: Sequence[Notification] = (),
         fence: int | None = None,
     ) -> OwnerT | None:
-        """Return the owner with its new limit; None if its limit has changed since it was read. Raises LeaseLost."""
-        table, same = (JOBS, JOBS.c.id == owner.id) if isinstance(owner, Job) else (PROJECTS, PROJECTS.c.name == owner.name)
+        """Return the owner with its new limit; None if its limit has changed since it was read.
+
+        Raises LeaseLost.
+        """
+        table, same = (
+            (JOBS, JOBS.c.id == owner.id)
+            if isinstance(owner, Job)
+            else (PROJECTS, PROJECTS.c.name == owner.name)
+        )
         changed = replace(owner, cost_limit=limit)
-        old, new = (encode_row(table, each, ["cost_limit"])["cost_limit"] for each in (owner, changed))
+        old, new = (
+            encode_row(table, each, ["cost_limit"])["cost_limit"] for each in (owner, changed)
+        )
         with write_transaction(self._engine) as connection:
             if fence is not None:
                 guard_lease(connection, fence)
-            if not connection.execute(update(table).where(same, table.c.cost_limit == old).values(cost_limit=new)).rowcount:
+            if not connection.execute(
+                update(table).where(same, table.c.cost_limit == old).values(cost_limit=new)
+            ).rowcount:
                 return None
             if isinstance(owner, Job):
                 insert_events(connection, owner, events)

@@ -17,7 +17,10 @@ _SAMPLE = TypeAdapter(GpuSample)
 
 
 def add_samples(connection: Connection, usage: Mapping[str, Usage], at: float) -> None:
-    """Add a sample for each node that has GPUs, and for each job on them. ``usage``: by node name. ``at``: Unix seconds."""
+    """Add a sample for each node that has GPUs, and for each job on them.
+
+    ``usage``: by node name. ``at``: Unix seconds.
+    """
     by_node = {name: sample.gpus for name, sample in usage.items() if sample.gpus}
     by_job = defaultdict[str, list[GpuUsage]](list)
     for gpus in by_node.values():
@@ -34,7 +37,17 @@ def read_samples(connection: Connection, table: Table, owner: str) -> list[GpuSa
     return sorted(map(_SAMPLE.validate_json, texts), key=lambda sample: sample.at)
 
 
-def _write_samples(connection: Connection, table: Table, by_owner: Mapping[str, Sequence[GpuUsage]], at: float) -> None:
+def _write_samples(
+    connection: Connection, table: Table, by_owner: Mapping[str, Sequence[GpuUsage]], at: float
+) -> None:
     slot = history_slot(at)
-    samples = {owner: _SAMPLE.dump_json(summarize_gpus(gpus, at)).decode() for owner, gpus in by_owner.items()}
-    upsert(connection, table, [{"owner": owner, "slot": slot, "sample": text} for owner, text in samples.items()], ("owner", "slot"))
+    samples = {
+        owner: _SAMPLE.dump_json(summarize_gpus(gpus, at)).decode()
+        for owner, gpus in by_owner.items()
+    }
+    upsert(
+        connection,
+        table,
+        [{"owner": owner, "slot": slot, "sample": text} for owner, text in samples.items()],
+        ("owner", "slot"),
+    )

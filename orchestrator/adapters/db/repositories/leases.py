@@ -1,6 +1,7 @@
 """The reconciler's lease: one row that says which server leads.
 
-``guard_lease`` checks the lease inside a transaction. No server can take the lease until that transaction ends; renewals still work.
+``guard_lease`` checks the lease inside a transaction. No server can take the lease until that
+transaction ends; renewals still work.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ from workers.system.private_files import lock_file
 RECONCILER = "reconciler"
 _MINE = LEASES.c.name == RECONCILER
 _MAY_RUN = sorted(state.value for state in AttemptState if state is not AttemptState.ENDED)
-_LEASE = select(LEASES.c.fence, LEASES.c.holder, LEASES.c.cluster, LEASES.c.beats, LEASES.c.passed_at).where(_MINE)
+_LEASE = select(
+    LEASES.c.fence, LEASES.c.holder, LEASES.c.cluster, LEASES.c.beats, LEASES.c.passed_at
+).where(_MINE)
 _NEWEST = select(LEASES.c.fence).where(_MINE).with_for_update(read=True, key_share=True)
 
 
@@ -37,8 +40,18 @@ class SqlLeases:
             return LeaderLease(*connection.execute(_LEASE).one())
 
     def take(self, known: LeaderLease, holder: str, cluster: str) -> LeaderLease | None:
-        """Take the lease with the next fence. None if it has changed since it was read as ``known``."""
-        taken = replace(known, fence=known.fence + 1, holder=holder, cluster=cluster, beats=known.beats + 1, passed_at=None)
+        """Take the lease with the next fence.
+
+        None if it has changed since it was read as ``known``.
+        """
+        taken = replace(
+            known,
+            fence=known.fence + 1,
+            holder=holder,
+            cluster=cluster,
+            beats=known.beats + 1,
+            passed_at=None,
+        )
         return taken if self._replace(known, taken) else None
 
     def renew(self, lease: LeaderLease, passed_at: float | None) -> LeaderLease | None:
@@ -51,18 +64,32 @@ class SqlLeases:
         cluster = null() if cluster_gone else case((may_run, LEASES.c.cluster), else_=null())
         released = {"holder": None, "cluster": cluster, "beats": LEASES.c.beats + 1}
         with write_transaction(self._engine) as connection:
-            connection.execute(update(LEASES).where(_MINE, LEASES.c.fence == fence).values(released))
+            connection.execute(
+                update(LEASES).where(_MINE, LEASES.c.fence == fence).values(released)
+            )
 
     def reset(self, at_least: int) -> int:
-        """Free the lease of a database that no server uses, and raise its fence. Return the fence. The cluster stays."""
+        """Free the lease of a database that no server uses, and raise its fence.
+
+        Return the fence. The cluster stays.
+        """
         fence = max(self.lease().fence, at_least)
         with write_transaction(self._engine) as connection:
-            connection.execute(update(LEASES).where(_MINE).values(fence=fence, holder=None, passed_at=None))
+            connection.execute(
+                update(LEASES).where(_MINE).values(fence=fence, holder=None, passed_at=None)
+            )
         return fence
 
     def _replace(self, before: LeaderLease, after: LeaderLease, *, any_beat: bool = False) -> bool:
-        unchanged = [_MINE, LEASES.c.fence == before.fence] + ([] if any_beat else [LEASES.c.beats == before.beats])
-        values = {"holder": after.holder, "cluster": after.cluster, "beats": after.beats, "passed_at": after.passed_at}
+        unchanged = [_MINE, LEASES.c.fence == before.fence] + (
+            [] if any_beat else [LEASES.c.beats == before.beats]
+        )
+        values = {
+            "holder": after.holder,
+            "cluster": after.cluster,
+            "beats": after.beats,
+            "passed_at": after.passed_at,
+        }
         # PostgreSQL locks the key for any assignment, even of the same value.
         if after.fence != before.fence:
             values["fence"] = after.fence
@@ -71,10 +98,15 @@ class SqlLeases:
 
 
 def guard_lease(connection: Connection, fence: int) -> None:
-    """Keep other servers from taking the lease until the transaction ends. Raises LeaseLost if ``fence`` is no longer the newest."""
+    """Keep other servers from taking the lease until the transaction ends.
+
+    Raises LeaseLost if ``fence`` is no longer the newest.
+    """
     newest = connection.execute(_NEWEST).scalar_one()
     if newest != fence:
-        raise LeaseLost(f"another server took over: its lease is {newest}, this server's was {fence}")
+        raise LeaseLost(
+            f"another server took over: its lease is {newest}, this server's was {fence}"
+        )
 
 
 class DatabaseInUseError(SettingsError):
@@ -83,7 +115,10 @@ class DatabaseInUseError(SettingsError):
 
 @contextmanager
 def lock_sqlite_file(url: str | URL) -> Iterator[bool]:
-    """Reserve a SQLite file for this server and yield True; yield False for other databases. Raises OtherServer if it is in use."""
+    """Reserve a SQLite file for this server and yield True; yield False for other databases.
+
+    Raises OtherServer if it is in use.
+    """
     path = sqlite_path(url)
     if path is None:
         yield False

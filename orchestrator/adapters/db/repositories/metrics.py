@@ -1,6 +1,7 @@
 """Figures over all jobs for ``/metrics``, computed in SQL.
 
-Counters must never fall, so ``archive_job_metrics`` saves the share of a job before its rows are deleted.
+Counters must never fall, so ``archive_job_metrics`` saves the share of a job before its rows are
+deleted.
 """
 
 from __future__ import annotations
@@ -8,35 +9,66 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Double, Engine, Select, Subquery, case, func, insert, select, union_all
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Double,
+    Engine,
+    Select,
+    Subquery,
+    case,
+    func,
+    insert,
+    select,
+    union_all,
+)
 
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.engine import read_transaction
-from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, INCIDENTS, JOBS, PAST_FAILURES, PAST_JOBS
+from orchestrator.adapters.db.tables import (
+    ATTEMPTS,
+    CHECKPOINTS,
+    INCIDENTS,
+    JOBS,
+    PAST_FAILURES,
+    PAST_JOBS,
+)
 from orchestrator.core.insights.metrics import RECOVERY_S, WAIT_S, DurationHistogram, JobMetrics
 from orchestrator.core.model.states import JobState
 
 _WAITS = (
-    select((ATTEMPTS.c.created_at - JOBS.c.created_at).label("queue_wait"), (JOBS.c.started_at - JOBS.c.created_at).label("start"))
+    select(
+        (ATTEMPTS.c.created_at - JOBS.c.created_at).label("queue_wait"),
+        (JOBS.c.started_at - JOBS.c.created_at).label("start"),
+    )
     .select_from(JOBS)
     .outerjoin(ATTEMPTS, (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == 1))
     .where(JOBS.c.kind == "job")
 )
-_FAILURES = select(INCIDENTS.c.cause, INCIDENTS.c.kind, INCIDENTS.c.recovery_seconds, INCIDENTS.c.lost_steps).where(
-    INCIDENTS.c.drill.is_(None)
-)
+_FAILURES = select(
+    INCIDENTS.c.cause, INCIDENTS.c.kind, INCIDENTS.c.recovery_seconds, INCIDENTS.c.lost_steps
+).where(INCIDENTS.c.drill.is_(None))
 _NEWEST_ATTEMPT = (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.c.attempt)
 _WAITING = (
     select(JOBS.c.created_at, JOBS.c.resumed_at, ATTEMPTS.c.ended_at)
     .outerjoin_from(JOBS, ATTEMPTS, _NEWEST_ATTEMPT)
-    .where(JOBS.c.state == JobState.PENDING.value, JOBS.c.kind == "job", JOBS.c.reason != Reason.WAITING_FOR_JOB.value)
+    .where(
+        JOBS.c.state == JobState.PENDING.value,
+        JOBS.c.kind == "job",
+        JOBS.c.reason != Reason.WAITING_FOR_JOB.value,
+    )
 )
 _STATES = select(JOBS.c.state, func.count()).where(JOBS.c.kind == "job").group_by(JOBS.c.state)
-_INTACT = select(func.max(CHECKPOINTS.c.committed_at)).where(CHECKPOINTS.c.job_id == JOBS.c.id, CHECKPOINTS.c.problem.is_(None))
+_INTACT = select(func.max(CHECKPOINTS.c.committed_at)).where(
+    CHECKPOINTS.c.job_id == JOBS.c.id, CHECKPOINTS.c.problem.is_(None)
+)
 _TRAINING = (
     select(JOBS.c.id, ATTEMPTS.c.created_at, _INTACT.scalar_subquery())
     .join_from(JOBS, ATTEMPTS, _NEWEST_ATTEMPT)
-    .where(JOBS.c.state.in_([JobState.RUNNING.value, JobState.RECOVERING.value]), JOBS.c.best_step.is_not(None))
+    .where(
+        JOBS.c.state.in_([JobState.RUNNING.value, JobState.RECOVERING.value]),
+        JOBS.c.best_step.is_not(None),
+    )
 )
 
 
@@ -45,34 +77,58 @@ def archive_job_metrics(connection: Connection, job_id: str) -> None:
     waits = _WAITS.where(JOBS.c.id == job_id)
     failures = _FAILURES.where(INCIDENTS.c.job_id == job_id)
     connection.execute(insert(PAST_JOBS).from_select(["queue_wait", "start"], waits))
-    connection.execute(insert(PAST_FAILURES).from_select(["cause", "kind", "recovery_seconds", "lost_steps"], failures))
+    connection.execute(
+        insert(PAST_FAILURES).from_select(
+            ["cause", "kind", "recovery_seconds", "lost_steps"], failures
+        )
+    )
 
 
 def read_job_metrics(engine: Engine) -> JobMetrics:
-    """Return all figures, read in one transaction so that they are consistent. Raises Unavailable."""
+    """Return all figures, read in one transaction so that they are consistent.
+
+    Raises Unavailable.
+    """
     waits = _with_deleted(_WAITS, select(PAST_JOBS.c.queue_wait, PAST_JOBS.c.start))
     past = PAST_FAILURES.c
-    every = _with_deleted(_FAILURES, select(past.cause, past.kind, past.recovery_seconds, past.lost_steps))
+    every = _with_deleted(
+        _FAILURES, select(past.cause, past.kind, past.recovery_seconds, past.lost_steps)
+    )
     recoveries = (  # in SQLite, a sum of integers can overflow
-        select(every.c.cause, func.sum(every.c.lost_steps.cast(Double)), *_spread(every.c.recovery_seconds, RECOVERY_S))
+        select(
+            every.c.cause,
+            func.sum(every.c.lost_steps.cast(Double)),
+            *_spread(every.c.recovery_seconds, RECOVERY_S),
+        )
         .where(every.c.recovery_seconds.is_not(None))
         .group_by(every.c.cause)
     )
-    failures = select(every.c.cause, every.c.kind, func.count()).group_by(every.c.cause, every.c.kind)
+    failures = select(every.c.cause, every.c.kind, func.count()).group_by(
+        every.c.cause, every.c.kind
+    )
     with read_transaction(engine) as connection:
         known = {state: int(count) for state, count in connection.execute(_STATES)}
         by_cause = connection.execute(recoveries).all()
         return JobMetrics(
             jobs={state: known.get(state, 0) for state in JobState},
-            unreachable=_count(connection, select(func.count()).select_from(JOBS).where(JOBS.c.unreachable_since.is_not(None))),
-            queue_wait=_read(WAIT_S, connection.execute(select(*_spread(waits.c.queue_wait, WAIT_S))).one()),
+            unreachable=_count(
+                connection,
+                select(func.count()).select_from(JOBS).where(JOBS.c.unreachable_since.is_not(None)),
+            ),
+            queue_wait=_read(
+                WAIT_S, connection.execute(select(*_spread(waits.c.queue_wait, WAIT_S))).one()
+            ),
             start=_read(WAIT_S, connection.execute(select(*_spread(waits.c.start, WAIT_S))).one()),
             recovery={cause: _read(RECOVERY_S, rest) for cause, _, *rest in by_cause},
             lost_steps={cause: int(lost or 0) for cause, lost, *_ in by_cause},
             failures={(cause, kind): count for cause, kind, count in connection.execute(failures)},
             checkpoints=_count(connection, select(func.count()).select_from(CHECKPOINTS)),
-            waiting_since=min((_latest_time(times) for times in connection.execute(_WAITING)), default=None),
-            checkpointed_at={job_id: _latest_time(times) for job_id, *times in connection.execute(_TRAINING)},
+            waiting_since=min(
+                (_latest_time(times) for times in connection.execute(_WAITING)), default=None
+            ),
+            checkpointed_at={
+                job_id: _latest_time(times) for job_id, *times in connection.execute(_TRAINING)
+            },
         )
 
 
@@ -89,10 +145,18 @@ def _count(connection: Connection, query: Select[Any]) -> int:
 
 
 def _spread(value: ColumnElement[Any], bounds: Sequence[float]) -> list[ColumnElement[Any]]:
-    """Return histogram columns over values that are not null: their count, their sum, and the count up to each bound."""
-    return [func.count(value), func.sum(value), *(func.sum(case((value <= bound, 1), else_=0)) for bound in bounds)]
+    """Return histogram columns over values that are not null: their count, their sum, and the count
+    up to each bound.
+    """
+    return [
+        func.count(value),
+        func.sum(value),
+        *(func.sum(case((value <= bound, 1), else_=0)) for bound in bounds),
+    ]
 
 
 def _read(bounds: tuple[float, ...], columns: Sequence[Any]) -> DurationHistogram:
     count, total, *within = columns
-    return DurationHistogram(bounds, tuple(int(n or 0) for n in within), int(count), float(total or 0.0))
+    return DurationHistogram(
+        bounds, tuple(int(n or 0) for n in within), int(count), float(total or 0.0)
+    )

@@ -20,15 +20,33 @@ from orchestrator.adapters.db.repositories.notifications import add_notification
 from orchestrator.adapters.db.results import decode_readable_rows
 from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_column
 from orchestrator.adapters.db.statements import insert_new, upsert
-from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, META, NODE_EVENTS, NODE_GPU_SAMPLES, NODES
+from orchestrator.adapters.db.tables import (
+    ATTEMPTS,
+    INCIDENTS,
+    JOBS,
+    META,
+    NODE_EVENTS,
+    NODE_GPU_SAMPLES,
+    NODES,
+)
 from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.insights.gpu_use import GpuSample
 from orchestrator.core.ledger.idle_gpus import CapacityByHour
 from orchestrator.core.model.entities import Node, NodeState, Wish
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import DAY, ClusterAlarms, JobSubmitter, NodeCordon, NodeEventRecord, NodeRecord
-from orchestrator.core.notifications.messages import audit_automatic_cordons, build_node_notifications
+from orchestrator.core.nodes.records import (
+    DAY,
+    ClusterAlarms,
+    JobSubmitter,
+    NodeCordon,
+    NodeEventRecord,
+    NodeRecord,
+)
+from orchestrator.core.notifications.messages import (
+    audit_automatic_cordons,
+    build_node_notifications,
+)
 from orchestrator.errors import VersionConflictError
 from workers.contract.health import Usage
 from workers.contract.messages import Incident
@@ -42,9 +60,17 @@ _USAGE = TypeAdapter(Usage)
 _VERSIONS = select(NODES.c.name, NODES.c.version, NODES.c.seen_since)
 # These two return one text. SQLite gives up the interpreter lock for each row, so many rows are
 # slow while the reconciler computes.
-_ALL_VERSIONS = select(func.aggregate_strings(NODES.c.name + " " + NODES.c.version.cast(Text) + " " + NODES.c.seen_since.cast(Text), ","))
-_IS_OPEN = ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED])
-_PLACES = select(func.aggregate_strings('["' + ATTEMPTS.c.job_id + '",' + ATTEMPTS.c.nodes + "]", ",")).where(_IS_OPEN)
+_ALL_VERSIONS = select(
+    func.aggregate_strings(
+        NODES.c.name + " " + NODES.c.version.cast(Text) + " " + NODES.c.seen_since.cast(Text), ","
+    )
+)
+_IS_OPEN = ATTEMPTS.c.state.in_(
+    [state.value for state in AttemptState if state is not AttemptState.ENDED]
+)
+_PLACES = select(
+    func.aggregate_strings('["' + ATTEMPTS.c.job_id + '",' + ATTEMPTS.c.nodes + "]", ",")
+).where(_IS_OPEN)
 _LAST_STATES = (
     select(JOBS.c.id, ATTEMPTS.c.number, JOBS.c.turn)
     .join(ATTEMPTS, ATTEMPTS.c.job_id == JOBS.c.id)
@@ -53,10 +79,16 @@ _LAST_STATES = (
 _ALARMS = select(META).where(META.c.key.in_(list(vars(ClusterAlarms()))))
 _BLAMING = (
     select(INCIDENTS)
-    .where(INCIDENTS.c.id > bindparam("after"), INCIDENTS.c.at > bindparam("since"), INCIDENTS.c.blamed_node.is_not(None))
+    .where(
+        INCIDENTS.c.id > bindparam("after"),
+        INCIDENTS.c.at > bindparam("since"),
+        INCIDENTS.c.blamed_node.is_not(None),
+    )
     .order_by(INCIDENTS.c.id)
 )
-_UPDATE = update(NODES).where(NODES.c.name == bindparam("node"), NODES.c.version == bindparam("read"))
+_UPDATE = update(NODES).where(
+    NODES.c.name == bindparam("node"), NODES.c.version == bindparam("read")
+)
 
 
 class SqlNodes:
@@ -81,7 +113,9 @@ class SqlNodes:
             changed = [key[0] for key in keys if key not in known]
             if changed:
                 for columns in connection.execute(select(NODES).where(NODES.c.name.in_(changed))):
-                    parsed[columns.name, columns.version, columns.seen_since] = _record(columns._asdict())
+                    parsed[columns.name, columns.version, columns.seen_since] = _record(
+                        columns._asdict()
+                    )
         records = {record.name: record for record in parsed.values()}
         self._parsed = parsed
         self._last = (versions, records)
@@ -89,17 +123,25 @@ class SqlNodes:
 
     def alarms(self) -> ClusterAlarms:
         with read_transaction(self._engine) as connection:
-            return ClusterAlarms(**{key: json.loads(text) for key, text in connection.execute(_ALARMS)})
+            return ClusterAlarms(
+                **{key: json.loads(text) for key, text in connection.execute(_ALARMS)}
+            )
 
     def submitters(self, job_ids: Collection[str]) -> dict[str, JobSubmitter]:
         query = select(JOBS.c.id, JOBS.c.project, JOBS.c.user).where(JOBS.c.id.in_(job_ids))
         with read_transaction(self._engine) as connection:
-            return {job.id: JobSubmitter(job.project, job.user) for job in connection.execute(query)}
+            return {
+                job.id: JobSubmitter(job.project, job.user) for job in connection.execute(query)
+            }
 
     def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
         with read_transaction(self._engine) as connection:
             found = connection.execute(_BLAMING, {"after": after, "since": since}).all()
-        return [(columns.id, incident) for columns in found for incident in decode_readable_rows(Incident, INCIDENTS, [columns])]
+        return [
+            (columns.id, incident)
+            for columns in found
+            for incident in decode_readable_rows(Incident, INCIDENTS, [columns])
+        ]
 
     def jobs(self) -> dict[str, list[str]]:
         with read_transaction(self._engine) as connection:
@@ -116,17 +158,30 @@ class SqlNodes:
         return jobs
 
     def history(self, name: str | None, limit: int) -> list[NodeEventRecord]:
-        query = select(NODE_EVENTS).where(NODE_EVENTS.c.node == escape_column(name)).order_by(NODE_EVENTS.c.id.desc()).limit(limit)
+        query = (
+            select(NODE_EVENTS)
+            .where(NODE_EVENTS.c.node == escape_column(name))
+            .order_by(NODE_EVENTS.c.id.desc())
+            .limit(limit)
+        )
         with read_transaction(self._engine) as connection:
-            return [NodeEventRecord(e.node, e.at, e.reason, e.message, e.actor) for e in reversed(connection.execute(query).all())]
+            return [
+                NodeEventRecord(e.node, e.at, e.reason, e.message, e.actor)
+                for e in reversed(connection.execute(query).all())
+            ]
 
     def usage(self, names: Sequence[str]) -> dict[str, Usage]:
-        query = select(NODES.c.name, NODES.c.usage).where(NODES.c.name.in_(names), NODES.c.usage.is_not(None))
+        query = select(NODES.c.name, NODES.c.usage).where(
+            NODES.c.name.in_(names), NODES.c.usage.is_not(None)
+        )
         with read_transaction(self._engine) as connection:
             return {name: _USAGE.validate_json(text) for name, text in connection.execute(query)}
 
     def save_usage(self, usage: Mapping[str, Usage], fence: int, at: float) -> None:
-        rows = [{"node": name, "usage": _USAGE.dump_json(sample).decode()} for name, sample in usage.items()]
+        rows = [
+            {"node": name, "usage": _USAGE.dump_json(sample).decode()}
+            for name, sample in usage.items()
+        ]
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
             connection.execute(update(NODES).where(NODES.c.name == bindparam("node")), rows)
@@ -152,22 +207,44 @@ class SqlNodes:
                 if change.former:
                     _move_history(connection, change.former, change.record.name)
             for record in plan.forget:
-                connection.execute(delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version))
-            upsert(connection, META, [{"key": key, "value": json.dumps(at)} for key, at in plan.alarms.items()], ("key",))
+                connection.execute(
+                    delete(NODES).where(
+                        NODES.c.name == record.name, NODES.c.version == record.version
+                    )
+                )
+            upsert(
+                connection,
+                META,
+                [{"key": key, "value": json.dumps(at)} for key, at in plan.alarms.items()],
+                ("key",),
+            )
             events = plan.all_events
             if events:
-                connection.execute(insert(NODE_EVENTS), [encode_row(NODE_EVENTS, event) for event in events])
-                connection.execute(delete(NODE_EVENTS).where(NODE_EVENTS.c.at < events[0].at - HISTORY_S))
+                connection.execute(
+                    insert(NODE_EVENTS), [encode_row(NODE_EVENTS, event) for event in events]
+                )
+                connection.execute(
+                    delete(NODE_EVENTS).where(NODE_EVENTS.c.at < events[0].at - HISTORY_S)
+                )
                 add_notifications(connection, build_node_notifications(events))
                 add_entries(connection, audit_automatic_cordons(events))
-        saved = [replace(change.record, version=change.record.version + 1) for change in plan.changes]
-        self._parsed = self._parsed | {(record.name, record.version, record.seen_since): record for record in saved}
+        saved = [
+            replace(change.record, version=change.record.version + 1) for change in plan.changes
+        ]
+        self._parsed = self._parsed | {
+            (record.name, record.version, record.seen_since): record for record in saved
+        }
 
 
 def _write(connection: Connection, record: NodeRecord) -> None:
     columns = encode_row(NODES, record) | {"version": record.version + 1}
     if record.version:
-        written = connection.execute(_UPDATE, columns | {"node": record.name, "read": record.version}).rowcount == 1
+        written = (
+            connection.execute(
+                _UPDATE, columns | {"node": record.name, "read": record.version}
+            ).rowcount
+            == 1
+        )
     else:
         written = insert_new(connection, NODES, [columns], ("name",))
     if not written:
@@ -175,20 +252,53 @@ def _write(connection: Connection, record: NodeRecord) -> None:
 
 
 def _move_history(connection: Connection, former: Sequence[NodeRecord], name: str) -> None:
-    """Give the history of the ``former`` records to the node ``name``, and delete them. Raises Conflict."""
-    connection.execute(update(NODE_GPU_SAMPLES).where(NODE_GPU_SAMPLES.c.owner == former[0].name).values(owner=name))
+    """Give the history of the ``former`` records to the node ``name``, and delete them.
+
+    Raises Conflict.
+    """
+    connection.execute(
+        update(NODE_GPU_SAMPLES)
+        .where(NODE_GPU_SAMPLES.c.owner == former[0].name)
+        .values(owner=name)
+    )
     for record in former:
-        connection.execute(update(NODE_EVENTS).where(NODE_EVENTS.c.node == record.name).values(node=name))
-        if connection.execute(delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version)).rowcount != 1:
-            raise VersionConflictError(f"node {record.name} has changed since version {record.version}")
+        connection.execute(
+            update(NODE_EVENTS).where(NODE_EVENTS.c.node == record.name).values(node=name)
+        )
+        if (
+            connection.execute(
+                delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version)
+            ).rowcount
+            != 1
+        ):
+            raise VersionConflictError(
+                f"node {record.name} has changed since version {record.version}"
+            )
 
 
 def _record(columns: Mapping[str, Any]) -> NodeRecord:
-    """Parse a row. A damaged one must neither stop the rules for other nodes nor lose a cordon, so it becomes a blank record."""
+    """Parse a row.
+
+    A damaged one must neither stop the rules for other nodes nor lose a cordon, so it becomes a
+    blank record.
+    """
     try:
         return _RECORD.validate_python(decode_columns(NODES, columns))
     except ValueError:
         name, since, wish = columns["name"], columns["seen_since"], Wish(columns["wish"])
-        _log.exception("the record of node %s cannot be read; KeepStep starts a new one and keeps any cordon", name)
-        cordon = None if wish is Wish.SCHEDULABLE else NodeCordon(wish, "unknown", "the record with the reason was damaged", since)
-        return NodeRecord(name, Node("", name, "", NodeState.UNREACHABLE, 0, 0, 0, 0, 0, 0), since, columns["version"], manual=cordon)
+        _log.exception(
+            "the record of node %s cannot be read; KeepStep starts a new one and keeps any cordon",
+            name,
+        )
+        cordon = (
+            None
+            if wish is Wish.SCHEDULABLE
+            else NodeCordon(wish, "unknown", "the record with the reason was damaged", since)
+        )
+        return NodeRecord(
+            name,
+            Node("", name, "", NodeState.UNREACHABLE, 0, 0, 0, 0, 0, 0),
+            since,
+            columns["version"],
+            manual=cordon,
+        )

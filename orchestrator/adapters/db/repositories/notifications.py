@@ -1,6 +1,7 @@
 """Notices and their targets in SQL. Every public method is one transaction.
 
-A notice is saved in ``notices`` with its cause. The leader then moves it to ``deliveries``, once for each target that wants it.
+A notice is saved in ``notices`` with its cause. The leader then moves it to ``deliveries``, once
+for each target that wants it.
 """
 
 from __future__ import annotations
@@ -19,12 +20,25 @@ from orchestrator.adapters.db.repositories.revocation import lock_creator
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_column
 from orchestrator.adapters.db.statements import insert_new
-from orchestrator.adapters.db.tables import ATTEMPTS, DELIVERIES, INCIDENTS, JOBS, NOTICES, PROJECTS, TARGETS
+from orchestrator.adapters.db.tables import (
+    ATTEMPTS,
+    DELIVERIES,
+    INCIDENTS,
+    JOBS,
+    NOTICES,
+    PROJECTS,
+    TARGETS,
+)
 from orchestrator.core.access.permissions import ALL_PROJECTS, Permission
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.notifications.digests import NotificationDigest
 from orchestrator.core.notifications.messages import AFFECTED_S, Notification
-from orchestrator.core.notifications.receivers import MAX_TARGETS, SETTING, DeliveryResult, NotificationReceiver
+from orchestrator.core.notifications.receivers import (
+    MAX_TARGETS,
+    SETTING,
+    DeliveryResult,
+    NotificationReceiver,
+)
 from orchestrator.errors import RefusedError
 
 BATCH = 200
@@ -36,30 +50,56 @@ _WAITING = select(DELIVERIES.c.target_id, func.count()).group_by(DELIVERIES.c.ta
 
 
 def add_notifications(connection: Connection, notices: Sequence[Notification]) -> None:
-    """Save notices in the transaction of their cause. Those about a node learn here which projects they affect, before jobs move away."""
+    """Save notices in the transaction of their cause.
+
+    Those about a node learn here which projects they affect, before jobs move away.
+    """
     if notices:
-        users = _users_of_nodes(connection, notices[0].at - AFFECTED_S) if any(notice.node for notice in notices) else {}
-        complete = (replace(notice, affected=tuple(sorted(users.get(notice.node, ())))) for notice in notices)
+        users = (
+            _users_of_nodes(connection, notices[0].at - AFFECTED_S)
+            if any(notice.node for notice in notices)
+            else {}
+        )
+        complete = (
+            replace(notice, affected=tuple(sorted(users.get(notice.node, ()))))
+            for notice in notices
+        )
         connection.execute(insert(NOTICES), [encode_row(NOTICES, notice) for notice in complete])
 
 
 def _users_of_nodes(connection: Connection, since: float) -> dict[str | None, set[str]]:
     """Return by node the projects with a target whose jobs ran or failed there."""
-    recent = JOBS.c.project.in_(select(TARGETS.c.project)), or_(JOBS.c.ended_at.is_(None), JOBS.c.ended_at > since)
-    ran = select(JOBS.c.project, ATTEMPTS.c.nodes).join_from(JOBS, ATTEMPTS).where(func.coalesce(ATTEMPTS.c.ended_at, since) >= since)
+    recent = (
+        JOBS.c.project.in_(select(TARGETS.c.project)),
+        or_(JOBS.c.ended_at.is_(None), JOBS.c.ended_at > since),
+    )
+    ran = (
+        select(JOBS.c.project, ATTEMPTS.c.nodes)
+        .join_from(JOBS, ATTEMPTS)
+        .where(func.coalesce(ATTEMPTS.c.ended_at, since) >= since)
+    )
     # An attempt forgets a node that it has replaced, often before Ray reports the loss.
-    failed = select(JOBS.c.project, INCIDENTS.c.blamed_node_name).join_from(JOBS, INCIDENTS).where(INCIDENTS.c.at >= since)
+    failed = (
+        select(JOBS.c.project, INCIDENTS.c.blamed_node_name)
+        .join_from(JOBS, INCIDENTS)
+        .where(INCIDENTS.c.at >= since)
+    )
     users: dict[str | None, set[str]] = {}
     for project, places in connection.execute(ran.where(*recent).distinct()):
         for place in from_json(places):
             users.setdefault(place.get("name", ""), set()).add(project)
-    for project, name in connection.execute(failed.where(*recent, INCIDENTS.c.blamed_node_name.is_not(None)).distinct()):
+    for project, name in connection.execute(
+        failed.where(*recent, INCIDENTS.c.blamed_node_name.is_not(None)).distinct()
+    ):
         users.setdefault(name, set()).add(project)
     return users
 
 
 class SqlOutbox:
-    """Targets, and the notices that they have not received yet. Thread-safe. Raises Unavailable, and LeaseLost for an old ``fence``."""
+    """Targets, and the notices that they have not received yet.
+
+    Thread-safe. Raises Unavailable, and LeaseLost for an old ``fence``.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -79,17 +119,41 @@ class SqlOutbox:
             lock_creator(connection, target.created_with, Permission.OPERATE)
             # With this lock, the project is not removed meanwhile. A later one of that name would
             # inherit the target.
-            project = select(PROJECTS.c.name).where(PROJECTS.c.name == target.project).with_for_update()
-            if target.project not in (ALL_PROJECTS, DEFAULT_PROJECT) and connection.execute(project).first() is None:
-                raise RefusedError("project_not_found", f"project {target.project} does not exist; see `keepstep project list`", "project")
-            if connection.execute(select(func.count()).where(TARGETS.c.name != SETTING)).scalar_one() >= MAX_TARGETS:
-                raise RefusedError("too_many_targets", f"there are {MAX_TARGETS} targets, which is the limit; remove one first")
+            project = (
+                select(PROJECTS.c.name).where(PROJECTS.c.name == target.project).with_for_update()
+            )
+            if (
+                target.project not in (ALL_PROJECTS, DEFAULT_PROJECT)
+                and connection.execute(project).first() is None
+            ):
+                raise RefusedError(
+                    "project_not_found",
+                    f"project {target.project} does not exist; see `keepstep project list`",
+                    "project",
+                )
+            if (
+                connection.execute(
+                    select(func.count()).where(TARGETS.c.name != SETTING)
+                ).scalar_one()
+                >= MAX_TARGETS
+            ):
+                raise RefusedError(
+                    "too_many_targets",
+                    f"there are {MAX_TARGETS} targets, which is the limit; remove one first",
+                )
             if not insert_new(connection, TARGETS, [encode_row(TARGETS, target)], ("name",)):
-                raise RefusedError("target_exists", f"there is a target {target.name} already; choose another name, or remove it first")
+                raise RefusedError(
+                    "target_exists",
+                    f"there is a target {target.name} already; "
+                    "choose another name, or remove it first",
+                )
 
     def save_events(self, target: NotificationReceiver) -> None:
         with write_transaction(self._engine) as connection:
-            connection.execute(update(TARGETS).where(TARGETS.c.id == target.id), encode_row(TARGETS, target, ("events",)))
+            connection.execute(
+                update(TARGETS).where(TARGETS.c.id == target.id),
+                encode_row(TARGETS, target, ("events",)),
+            )
 
     def remove_target(self, name: str) -> None:
         """Remove a target with the notices that wait for it."""
@@ -103,52 +167,95 @@ class SqlOutbox:
             if target is None:
                 connection.execute(delete(TARGETS).where(TARGETS.c.name == SETTING))
             elif not insert_new(connection, TARGETS, [encode_row(TARGETS, target)], ("name",)):
-                connection.execute(update(TARGETS).where(TARGETS.c.name == SETTING), encode_row(TARGETS, target, ("service", "events")))
+                connection.execute(
+                    update(TARGETS).where(TARGETS.c.name == SETTING),
+                    encode_row(TARGETS, target, ("service", "events")),
+                )
 
     def distribute(self, fence: int) -> None:
         """Hand the oldest new notices to the targets that want them."""
         with read_transaction(self._engine) as connection:
             notices = [
-                _NOTICE.validate_python(decode_columns(NOTICES, name_columns(NOTICES, columns))) for columns in connection.execute(_NEW)
+                _NOTICE.validate_python(decode_columns(NOTICES, name_columns(NOTICES, columns)))
+                for columns in connection.execute(_NEW)
             ]
         if not notices:
             return
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
-            targets = _read_receivers(connection, _TARGETS.with_for_update(read=True, key_share=True))
-            rows = [encode_row(DELIVERIES, notice) | {"target_id": t.id} for notice in notices for t in targets if t.wants(notice)]
+            targets = _read_receivers(
+                connection, _TARGETS.with_for_update(read=True, key_share=True)
+            )
+            rows = [
+                encode_row(DELIVERIES, notice) | {"target_id": t.id}
+                for notice in notices
+                for t in targets
+                if t.wants(notice)
+            ]
             if rows:
                 connection.execute(insert(DELIVERIES), rows)
-            connection.execute(delete(NOTICES).where(NOTICES.c.id.in_([notice.id for notice in notices])))
+            connection.execute(
+                delete(NOTICES).where(NOTICES.c.id.in_([notice.id for notice in notices]))
+            )
 
     def pending(self, target: NotificationReceiver) -> list[Notification]:
         """Return the notices that wait for a target, oldest first."""
-        query = select(DELIVERIES).where(DELIVERIES.c.target_id == target.id).order_by(DELIVERIES.c.id)
+        query = (
+            select(DELIVERIES).where(DELIVERIES.c.target_id == target.id).order_by(DELIVERIES.c.id)
+        )
         with read_transaction(self._engine) as connection:
-            return [_NOTICE.validate_python(name_columns(DELIVERIES, columns)) for columns in connection.execute(query)]
+            return [
+                _NOTICE.validate_python(name_columns(DELIVERIES, columns))
+                for columns in connection.execute(query)
+            ]
 
-    def discard(self, target: NotificationReceiver, notices: Sequence[Notification], fence: int) -> None:
+    def discard(
+        self, target: NotificationReceiver, notices: Sequence[Notification], fence: int
+    ) -> None:
         if notices:
             with write_transaction(self._engine) as connection:
                 guard_lease(connection, fence)
                 _remove(connection, target, notices)
 
-    def save_result(self, target: NotificationReceiver, digest: NotificationDigest, result: DeliveryResult, fence: int | None) -> None:
-        """Update the target's health, and remove the notices unless they must be sent again. ``fence``: None for a test notice."""
+    def save_result(
+        self,
+        target: NotificationReceiver,
+        digest: NotificationDigest,
+        result: DeliveryResult,
+        fence: int | None,
+    ) -> None:
+        """Update the target's health, and remove the notices unless they must be sent again.
+
+        ``fence``: None for a test notice.
+        """
         with write_transaction(self._engine) as connection:
             if fence is not None:
                 guard_lease(connection, fence)
-            for known in _read_receivers(connection, _TARGETS.where(TARGETS.c.id == target.id).with_for_update()):
+            for known in _read_receivers(
+                connection, _TARGETS.where(TARGETS.c.id == target.id).with_for_update()
+            ):
                 changed = replace(known, health=result.added_to(known.health, digest.keys))
-                connection.execute(update(TARGETS).where(TARGETS.c.id == target.id), encode_row(TARGETS, changed, ("health",)))
+                connection.execute(
+                    update(TARGETS).where(TARGETS.c.id == target.id),
+                    encode_row(TARGETS, changed, ("health",)),
+                )
             if result.is_final or not result.error:
                 _remove(connection, target, digest.parts)
 
 
-def _remove(connection: Connection, target: NotificationReceiver, notices: Sequence[Notification]) -> None:
+def _remove(
+    connection: Connection, target: NotificationReceiver, notices: Sequence[Notification]
+) -> None:
     for notice in notices:
-        connection.execute(delete(DELIVERIES).where(DELIVERIES.c.target_id == target.id, DELIVERIES.c.id == notice.id))
+        connection.execute(
+            delete(DELIVERIES).where(
+                DELIVERIES.c.target_id == target.id, DELIVERIES.c.id == notice.id
+            )
+        )
 
 
 def _read_receivers(connection: Connection, query: Any) -> list[NotificationReceiver]:
-    return [_TARGET.validate_python(decode_columns(TARGETS, name_columns(TARGETS, columns))) for columns in connection.execute(query)]
+    return [
+        _TARGET.validate_python(decode_columns(TARGETS, name_columns(TARGETS, columns)))
+        for columns in connection.execute(query)
+    ]

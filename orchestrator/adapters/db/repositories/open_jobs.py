@@ -1,7 +1,8 @@
 """Reads the jobs that the reconciler handles, but fetches only the rows that have changed.
 
-Each read compares the stamps of all jobs with those that it knows. So neither the writer nor the order of commits matters. Stamps are
-random, so a restored database cannot repeat one for another content, as it can with a version.
+Each read compares the stamps of all jobs with those that it knows. So neither the writer nor the
+order of commits matters. Stamps are random, so a restored database cannot repeat one for another
+content, as it can with a version.
 """
 
 from __future__ import annotations
@@ -26,9 +27,13 @@ _log = logging.getLogger(__name__)
 BATCH = 1000  # ids in a statement
 
 # One text each, because SQLite gives up the interpreter lock for each row.
-_STAMPS = select(func.aggregate_strings(JOB_STAMPS.c.job_id + " " + JOB_STAMPS.c.stamp.cast(Text), ","))
+_STAMPS = select(
+    func.aggregate_strings(JOB_STAMPS.c.job_id + " " + JOB_STAMPS.c.stamp.cast(Text), ",")
+)
 _ENDED_WITH_GROUP = select(func.aggregate_strings(ATTEMPTS.c.job_id, ",")).where(
-    ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED]),
+    ATTEMPTS.c.state.in_(
+        [state.value for state in AttemptState if state is not AttemptState.ENDED]
+    ),
     ~exists().where(JOB_STAMPS.c.job_id == ATTEMPTS.c.job_id),
 )
 _LISTING = select(_STAMPS.scalar_subquery(), _ENDED_WITH_GROUP.scalar_subquery())
@@ -43,14 +48,21 @@ _RESTS = and_(
 _IS_SET = JOBS.c.kind.in_(("sweep", "study"))
 _ROWS = (
     select(JOBS, ATTEMPTS)
-    .join(ATTEMPTS, and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt), isouter=True)
+    .join(
+        ATTEMPTS,
+        and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt),
+        isouter=True,
+    )
     .where(JOBS.c.id.in_(bindparam("ids", expanding=True)), ~_IS_SET, ~_RESTS)
 )
 
 
 @dataclass(frozen=True)
 class _CachedJobs:
-    """One moment of the database. ``stamps``: each is "ID STAMP". ``unstamped``: ids of final jobs whose group is not removed yet."""
+    """One moment of the database.
+
+    ``stamps``: each is "ID STAMP". ``unstamped``: ids of final jobs whose group is not removed yet.
+    """
 
     text: str | None = None
     stamps: frozenset[str] = frozenset()
@@ -60,24 +72,35 @@ class _CachedJobs:
 
 
 class OpenJobCache:
-    """Thread-safe, because a read replaces the last one whole, and can start from any earlier one."""
+    """Thread-safe, because a read replaces the last one whole, and can start from any
+    earlier one.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._last = _CachedJobs()
 
     def read(self) -> tuple[list[Job], dict[str, Attempt]]:
-        """Return the jobs, oldest first, and their newest attempts. Unchanged ones are the same objects as before."""
+        """Return the jobs, oldest first, and their newest attempts.
+
+        Unchanged ones are the same objects as before.
+        """
         last = self._last
         with snapshot_transaction(self._engine) as connection:
             text, ended = connection.execute(_LISTING).one()
             stamps = last.stamps if text == last.text else _split(text)
             unstamped = _split(ended)
-            changed = set() if stamps is last.stamps else {stamp.partition(" ")[0] for stamp in stamps ^ last.stamps}
+            changed = (
+                set()
+                if stamps is last.stamps
+                else {stamp.partition(" ")[0] for stamp in stamps ^ last.stamps}
+            )
             changed |= unstamped | last.unstamped
             rows = _fetch(connection, sorted(changed))
         if changed:
-            last = self._last = _CachedJobs(text, stamps, unstamped, *_merge(last, changed, unstamped, rows))
+            last = self._last = _CachedJobs(
+                text, stamps, unstamped, *_merge(last, changed, unstamped, rows)
+            )
         return list(last.jobs.values()), dict(last.attempts)
 
 
@@ -87,7 +110,9 @@ def _split(text: str | None) -> frozenset[str]:
 
 def _fetch(connection: Connection, ids: Sequence[str]) -> list[Any]:
     batches = (ids[first : first + BATCH] for first in range(0, len(ids), BATCH))
-    return [columns for batch in batches for columns in connection.execute(_ROWS, {"ids": batch}).all()]
+    return [
+        columns for batch in batches for columns in connection.execute(_ROWS, {"ids": batch}).all()
+    ]
 
 
 def _merge(
@@ -95,7 +120,9 @@ def _merge(
 ) -> tuple[dict[str, Job], dict[str, Attempt]]:
     jobs = dict(last.jobs)
     gone = set(changed)
-    attempts = {job_id: attempt for job_id, attempt in last.attempts.items() if job_id not in changed}
+    attempts = {
+        job_id: attempt for job_id, attempt in last.attempts.items() if job_id not in changed
+    }
     is_sorted = True
     for job, attempt in filter(None, map(_decode, rows)):
         if job.state.final and job.id not in unstamped:
@@ -116,7 +143,13 @@ def _decode(columns: Sequence[Any]) -> tuple[Job, Attempt | None] | None:
     width = len(JOBS.columns)
     try:
         job = decode_row(Job, JOBS, name_columns(JOBS, columns[:width]))
-        return job, decode_row(Attempt, ATTEMPTS, name_columns(ATTEMPTS, columns[width:])) if columns[width] is not None else None
+        return job, decode_row(
+            Attempt, ATTEMPTS, name_columns(ATTEMPTS, columns[width:])
+        ) if columns[width] is not None else None
     except UnreadableRecordError as error:
-        _log.exception("%s; KeepStep ignores this job until the record is repaired", error, extra={"job": error.job_id})
+        _log.exception(
+            "%s; KeepStep ignores this job until the record is repaired",
+            error,
+            extra={"job": error.job_id},
+        )
         return None

@@ -17,14 +17,25 @@ from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_columns, encode_row
 from orchestrator.adapters.db.statements import insert_new
-from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, META, OWNERS, PROJECTS, STORED_ITEMS, TARGETS
+from orchestrator.adapters.db.tables import (
+    ATTEMPTS,
+    EVENTS,
+    JOBS,
+    META,
+    OWNERS,
+    PROJECTS,
+    STORED_ITEMS,
+    TARGETS,
+)
 from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.model.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.model.states import AttemptState, JobState
 
 _PROJECT = TypeAdapter(Project)
 _ALL = select(PROJECTS).order_by(PROJECTS.c.name)
-_LIVE = ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED])
+_LIVE = ATTEMPTS.c.state.in_(
+    [state.value for state in AttemptState if state is not AttemptState.ENDED]
+)
 
 
 class SqlProjects:
@@ -36,9 +47,12 @@ class SqlProjects:
     def all(self) -> dict[str, Project]:
         with read_transaction(self._engine) as connection:
             found = [
-                _PROJECT.validate_python(decode_columns(PROJECTS, name_columns(PROJECTS, columns))) for columns in connection.execute(_ALL)
+                _PROJECT.validate_python(decode_columns(PROJECTS, name_columns(PROJECTS, columns)))
+                for columns in connection.execute(_ALL)
             ]
-        return {DEFAULT_PROJECT: Project(DEFAULT_PROJECT)} | {project.name: project for project in found}
+        return {DEFAULT_PROJECT: Project(DEFAULT_PROJECT)} | {
+            project.name: project for project in found
+        }
 
     def of_job(self, job_id: str) -> Project | None:
         """Return the project of a job; None if there is no such job."""
@@ -49,23 +63,36 @@ class SqlProjects:
     def save(self, project: Project, changed: Collection[str]) -> None:
         """Add a project, or write its ``changed`` fields."""
         with write_transaction(self._engine) as connection:
-            if not insert_new(connection, PROJECTS, [encode_row(PROJECTS, project)], ("name",)) and changed:
-                connection.execute(update(PROJECTS).where(PROJECTS.c.name == project.name), encode_row(PROJECTS, project, changed))
+            if (
+                not insert_new(connection, PROJECTS, [encode_row(PROJECTS, project)], ("name",))
+                and changed
+            ):
+                connection.execute(
+                    update(PROJECTS).where(PROJECTS.c.name == project.name),
+                    encode_row(PROJECTS, project, changed),
+                )
             wake_servers(connection)
 
     def assign_uid(self, name: str, uids: range) -> int | None:
-        """Return a project's uid. If it has none, give it one of ``uids`` that no project ever had; None if all are used."""
+        """Return a project's uid.
+
+        If it has none, give it one of ``uids`` that no project ever had; None if all are used.
+        """
         # Or other installations on the same machines, and restored backups, would choose the same.
         start = randbelow(len(uids))
         with write_transaction(self._engine) as connection:
             insert_new(connection, PROJECTS, [encode_row(PROJECTS, Project(name))], ("name",))
-            known: int | None = connection.execute(select(PROJECTS.c.uid).where(PROJECTS.c.name == name).with_for_update()).scalar()
+            known: int | None = connection.execute(
+                select(PROJECTS.c.uid).where(PROJECTS.c.name == name).with_for_update()
+            ).scalar()
             if known is not None:
                 return known
             for uid in chain(uids[start:], uids[:start]):
                 # This record outlives the project, as its files on the nodes do.
                 if insert_new(connection, META, [{"key": f"uid:{uid}", "value": name}], ("key",)):
-                    connection.execute(update(PROJECTS).where(PROJECTS.c.name == name).values(uid=uid))
+                    connection.execute(
+                        update(PROJECTS).where(PROJECTS.c.name == name).values(uid=uid)
+                    )
                     return uid
         return None
 
@@ -76,23 +103,44 @@ class SqlProjects:
             connection.execute(delete(TARGETS).where(TARGETS.c.project == name))
 
     def job_counts(self) -> dict[str, Counter[JobState]]:
-        """Return by project how many of its jobs are in each state. For an active set, its members count."""
+        """Return by project how many of its jobs are in each state.
+
+        For an active set, its members count.
+        """
         counts: dict[str, Counter[JobState]] = {}
-        query = select(JOBS.c.project, JOBS.c.state, func.count()).where(or_(JOBS.c.kind == "job", JOBS.c.ended_at.is_not(None)))
+        query = select(JOBS.c.project, JOBS.c.state, func.count()).where(
+            or_(JOBS.c.kind == "job", JOBS.c.ended_at.is_not(None))
+        )
         for project, state, count in self._rows(query.group_by(JOBS.c.project, JOBS.c.state)):
             counts.setdefault(project, Counter())[JobState(state)] = count
         return counts
 
     def held_gpus(self) -> list[tuple[str, str, int]]:
         """Return (project, node id, GPUs) for each node of each attempt that has not ended."""
-        query = select(JOBS.c.project, ATTEMPTS.c.nodes, ATTEMPTS.c.gpus_per_node).join(JOBS, JOBS.c.id == ATTEMPTS.c.job_id)
+        query = select(JOBS.c.project, ATTEMPTS.c.nodes, ATTEMPTS.c.gpus_per_node).join(
+            JOBS, JOBS.c.id == ATTEMPTS.c.job_id
+        )
         found = self._rows(query.where(_LIVE, ATTEMPTS.c.gpus_per_node > 0))
-        return [(project, place["node_id"], gpus) for project, nodes, gpus in found for place in from_json(nodes)]
+        return [
+            (project, place["node_id"], gpus)
+            for project, nodes, gpus in found
+            for place in from_json(nodes)
+        ]
 
     def jobs_without_memory_limit(self) -> list[str]:
-        """Return the ids of some jobs that hold nodes, one of which could not enforce their memory."""
-        said = exists().where(EVENTS.c.job_id == ATTEMPTS.c.job_id, EVENTS.c.reason == str(EventReason.MEMORY_NOT_LIMITED))
-        return [job_id for (job_id,) in self._rows(select(ATTEMPTS.c.job_id).where(_LIVE, said).order_by(ATTEMPTS.c.job_id).limit(3))]
+        """Return the ids of some jobs that hold nodes, one of which could not enforce
+        their memory.
+        """
+        said = exists().where(
+            EVENTS.c.job_id == ATTEMPTS.c.job_id,
+            EVENTS.c.reason == str(EventReason.MEMORY_NOT_LIMITED),
+        )
+        return [
+            job_id
+            for (job_id,) in self._rows(
+                select(ATTEMPTS.c.job_id).where(_LIVE, said).order_by(ATTEMPTS.c.job_id).limit(3)
+            )
+        ]
 
     # An owner is "user:NAME" or "project:NAME". An item is the sha256 of a bundle, or the id of an
     # upload.
@@ -104,10 +152,14 @@ class SqlProjects:
                 insert_new(connection, OWNERS, rows, ("item", "owner"))
 
     def owners(self, item: str) -> set[str]:
-        return {owner for (owner,) in self._rows(select(OWNERS.c.owner).where(OWNERS.c.item == item))}
+        return {
+            owner for (owner,) in self._rows(select(OWNERS.c.owner).where(OWNERS.c.item == item))
+        }
 
     def items_of(self, owners: Collection[str]) -> set[str]:
-        return {item for (item,) in self._rows(select(OWNERS.c.item).where(OWNERS.c.owner.in_(owners)))}
+        return {
+            item for (item,) in self._rows(select(OWNERS.c.item).where(OWNERS.c.owner.in_(owners)))
+        }
 
     def forget(self, items: Collection[str]) -> None:
         if items:

@@ -5,7 +5,18 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any, TypeVar
 
-from sqlalchemy import Connection, Engine, Executable, Row, Table, Text, bindparam, case, func, select
+from sqlalchemy import (
+    Connection,
+    Engine,
+    Executable,
+    Row,
+    Table,
+    Text,
+    bindparam,
+    case,
+    func,
+    select,
+)
 
 from keepstep.reasons import WARNINGS
 from orchestrator.adapters.db import cursors
@@ -16,7 +27,15 @@ from orchestrator.adapters.db.repositories.job_lists import build_job_filters, r
 from orchestrator.adapters.db.repositories.metrics import read_job_metrics
 from orchestrator.adapters.db.results import decode_readable_rows, name_columns, select_without
 from orchestrator.adapters.db.rows import decode_row, escape_column
-from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOB_GPU_SAMPLES, JOBS, LABELS
+from orchestrator.adapters.db.tables import (
+    ATTEMPTS,
+    CHECKPOINTS,
+    EVENTS,
+    INCIDENTS,
+    JOB_GPU_SAMPLES,
+    JOBS,
+    LABELS,
+)
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.insights.gpu_use import GpuSample
 from orchestrator.core.insights.metrics import JobMetrics
@@ -33,17 +52,29 @@ OPEN_STATES = sorted(state.value for state in JobState if not state.final)
 # These run often, and building a statement takes longer than running it.
 _BY_ID = select(JOBS).where(JOBS.c.id == bindparam("ref"))
 _FINAL_LAST = case((JOBS.c.state.in_(FINAL_STATES), 1), else_=0)
-_BY_NAME = select(JOBS).where(JOBS.c.name == bindparam("ref")).order_by(_FINAL_LAST, JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(1)
+_BY_NAME = (
+    select(JOBS)
+    .where(JOBS.c.name == bindparam("ref"))
+    .order_by(_FINAL_LAST, JOBS.c.created_at.desc(), JOBS.c.id.desc())
+    .limit(1)
+)
 _BRIEF_ATTEMPTS = select_without(ATTEMPTS, nodes="[]", ranks="[]", meter="null")
 _BRIEF_INCIDENTS = select_without(INCIDENTS, excerpt="", stacks="{}")
-_WARNINGS = select(EVENTS).where(EVENTS.c.reason.in_([*map(str, WARNINGS)]), EVENTS.c.job_id.in_(bindparam("ids", expanding=True)))
+_WARNINGS = select(EVENTS).where(
+    EVENTS.c.reason.in_([*map(str, WARNINGS)]),
+    EVENTS.c.job_id.in_(bindparam("ids", expanding=True)),
+)
 
 
 class JobQueries:
-    """Every method is one transaction. Raises Unavailable if the database does not respond, Unreadable if a requested record is damaged.
-    Lists skip such records. Thread-safe.
+    """Every method is one transaction.
 
-    ``principal`` finds only the jobs of projects that it may view. Methods that take a job's id expect one that ``job`` has returned."""
+    Raises Unavailable if the database does not respond, Unreadable if a requested record is
+    damaged. Lists skip such records. Thread-safe.
+
+    ``principal`` finds only the jobs of projects that it may view. Methods that take a job's id
+    expect one that ``job`` has returned.
+    """
 
     def __init__(self, engine: Engine, principal: Principal) -> None:
         self._engine = engine
@@ -56,28 +87,47 @@ class JobQueries:
         return SqlFeed(self._engine, self._visible)
 
     def job(self, ref: str, project: str | None = None) -> Job | None:
-        """Load and authorize a job: the one with this id, else the newest with this name in ``project``; active jobs win.
+        """Load and authorize a job: the one with this id, else the newest with this name in
+        ``project``; active jobs win.
 
-        Jobs that the principal may not view do not exist. Raises Forbidden if it lacks the request's permission for the job.
-        Without ``project``, raises Refused ``ambiguous_name`` if several projects have the name."""
+        Jobs that the principal may not view do not exist. Raises Forbidden if it lacks the
+        request's permission for the job. Without ``project``, raises Refused ``ambiguous_name`` if
+        several projects have the name.
+        """
         if escape_column(ref) != ref:
             return None
         by_id = _BY_ID.where(*self._visible) if self._visible else _BY_ID
         with read_transaction(self._engine) as connection:
-            found = connection.execute(by_id, {"ref": ref}).first() or self._find_by_name(connection, ref, project)
-        return None if found is None else self._authorized(decode_row(Job, JOBS, name_columns(JOBS, found)))
+            found = connection.execute(by_id, {"ref": ref}).first() or self._find_by_name(
+                connection, ref, project
+            )
+        return (
+            None
+            if found is None
+            else self._authorized(decode_row(Job, JOBS, name_columns(JOBS, found)))
+        )
 
-    def _find_by_name(self, connection: Connection, name: str, project: str | None) -> Row[Any] | None:
+    def _find_by_name(
+        self, connection: Connection, name: str, project: str | None
+    ) -> Row[Any] | None:
         having_name = select(JOBS.c.project).where(JOBS.c.name == name, *self._visible).distinct()
         projects = [project] if project else sorted(connection.scalars(having_name))
         if len(projects) > 1:
             text = f"several projects have a job with the name {name!r}: {', '.join(projects[:20])}"
-            raise RefusedError("ambiguous_name", f"{text}; use an id instead, which `keepstep ls` shows")
-        return connection.execute(_BY_NAME.where(JOBS.c.project.in_(projects), *self._visible), {"ref": name}).first()
+            raise RefusedError(
+                "ambiguous_name", f"{text}; use an id instead, which `keepstep ls` shows"
+            )
+        return connection.execute(
+            _BY_NAME.where(JOBS.c.project.in_(projects), *self._visible), {"ref": name}
+        ).first()
 
     def results_of(self, job: Job) -> Job:
         """Return the best member of a sweep, and any other job itself."""
-        return job if job.results_id == job.id else self._one(Job, JOBS, select(JOBS).where(JOBS.c.id == job.results_id)) or job
+        return (
+            job
+            if job.results_id == job.id
+            else self._one(Job, JOBS, select(JOBS).where(JOBS.c.id == job.results_id)) or job
+        )
 
     def _authorized(self, job: Job) -> Job:
         self.principal.audit(target=job.id, project=job.project)
@@ -88,8 +138,15 @@ class JobQueries:
         """Return the ids of active jobs with this name, newest first, at most 20."""
         if escape_column(name) != name:
             return []
-        query = select(JOBS.c.id).where(JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES), *self._visible)
-        return [job.id for job in self._rows(query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20))]
+        query = select(JOBS.c.id).where(
+            JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES), *self._visible
+        )
+        return [
+            job.id
+            for job in self._rows(
+                query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20)
+            )
+        ]
 
     def jobs(
         self,
@@ -103,15 +160,22 @@ class JobQueries:
         member_of: str = "",
         user: str = "",
     ) -> tuple[list[Job], str | None]:
-        """Return a page of jobs after the cursor ``after``, and the next cursor. ``text``: a part of the name or id. Raises BadCursor.
+        """Return a page of jobs after the cursor ``after``, and the next cursor.
 
-        The newest job comes first. With ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last.
-        Members appear only if ``member_of`` is the id of their set."""
-        conditions = [*build_job_filters(state, labels, text, project, member_of, user), *self._visible]
+        ``text``: a part of the name or id. Raises BadCursor. The newest job comes first. With
+        ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last.
+        Members appear only if ``member_of`` is the id of their set.
+        """
+        conditions = [
+            *build_job_filters(state, labels, text, project, member_of, user),
+            *self._visible,
+        ]
         with read_transaction(self._engine) as connection:
             return read_job_page(connection, conditions, limit, after, active_first)
 
-    def job_counts(self, labels: dict[str, str], text: str, project: str = "", user: str = "") -> dict[JobState, int]:
+    def job_counts(
+        self, labels: dict[str, str], text: str, project: str = "", user: str = ""
+    ) -> dict[JobState, int]:
         """Return how many jobs match in each state that has any."""
         conditions = [*build_job_filters(None, labels, text, project, user=user), *self._visible]
         query = select(JOBS.c.state, func.count()).where(*conditions).group_by(JOBS.c.state)
@@ -121,12 +185,19 @@ class JobQueries:
     def active_members(self, set_id: str) -> list[str]:
         """Return the ids of a set's members that have not ended."""
         is_active = JOBS.c.state.in_([state.value for state in JobState if not state.final])
-        return [job.id for job in self._rows(select(JOBS.c.id).where(JOBS.c.member_of == set_id, is_active, *self._visible))]
+        return [
+            job.id
+            for job in self._rows(
+                select(JOBS.c.id).where(JOBS.c.member_of == set_id, is_active, *self._visible)
+            )
+        ]
 
     def suspending_operator(self, job: Job) -> str | None:
         """Return an operator who has suspended the job, its set, or one of its members."""
         related = JOBS.c.id.in_([job.id, job.member_of]) | (JOBS.c.member_of == job.id)
-        found = self._rows(select(JOBS.c.suspended_by).where(related, JOBS.c.suspended_by.is_not(None)).limit(1))
+        found = self._rows(
+            select(JOBS.c.suspended_by).where(related, JOBS.c.suspended_by.is_not(None)).limit(1)
+        )
         return found[0].suspended_by if found else None
 
     def jobs_by_id(self, job_ids: Collection[str]) -> dict[str, Job]:
@@ -136,30 +207,59 @@ class JobQueries:
 
     def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
         """Return the names of these jobs by id, as far as the principal may view them."""
-        return {job.id: job.name for job in self._rows(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids), *self._visible))}
+        return {
+            job.id: job.name
+            for job in self._rows(
+                select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids), *self._visible)
+            )
+        }
 
     def label_names(self, limit: int = 8) -> list[str]:
         """Return the names of the labels that most jobs have."""
         source = LABELS.join(JOBS) if self._visible else LABELS
-        query = select(LABELS.c.key).select_from(source).where(*self._visible).group_by(LABELS.c.key)
-        return [name for (name,) in self._rows(query.order_by(func.count().desc(), LABELS.c.key).limit(limit))]
+        query = (
+            select(LABELS.c.key).select_from(source).where(*self._visible).group_by(LABELS.c.key)
+        )
+        return [
+            name
+            for (name,) in self._rows(
+                query.order_by(func.count().desc(), LABELS.c.key).limit(limit)
+            )
+        ]
 
     def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
         """Return the steps at which each job had incidents."""
         # Much faster than a row for each.
         steps = func.aggregate_strings(INCIDENTS.c.last_step.cast(Text), " ")
-        query = select(INCIDENTS.c.job_id, steps).where(INCIDENTS.c.job_id.in_(job_ids)).group_by(INCIDENTS.c.job_id)
+        query = (
+            select(INCIDENTS.c.job_id, steps)
+            .where(INCIDENTS.c.job_id.in_(job_ids))
+            .group_by(INCIDENTS.c.job_id)
+        )
         return {job_id: [*map(int, found.split())] for job_id, found in self._rows(query) if found}
 
     def attempts(self, job_id: str, *, brief: bool = False) -> list[Attempt]:
-        """Return all attempts, oldest first. ``brief``: without nodes, ranks and meter, which can take megabytes."""
+        """Return all attempts, oldest first.
+
+        ``brief``: without nodes, ranks and meter, which can take megabytes.
+        """
         query = _BRIEF_ATTEMPTS if brief else select(ATTEMPTS)
         return decode_readable_rows(
-            Attempt, ATTEMPTS, self._rows(query.where(ATTEMPTS.c.job_id == escape_column(job_id)).order_by(ATTEMPTS.c.number))
+            Attempt,
+            ATTEMPTS,
+            self._rows(
+                query.where(ATTEMPTS.c.job_id == escape_column(job_id)).order_by(ATTEMPTS.c.number)
+            ),
         )
 
     def attempt(self, job_id: str, number: int) -> Attempt | None:
-        return self._one(Attempt, ATTEMPTS, select(ATTEMPTS).where(ATTEMPTS.c.job_id == escape_column(job_id), ATTEMPTS.c.number == number))
+        return self._one(
+            Attempt,
+            ATTEMPTS,
+            select(ATTEMPTS).where(
+                ATTEMPTS.c.job_id == escape_column(job_id), ATTEMPTS.c.number == number
+            ),
+        )
 
     def gpu_history(self, job_id: str) -> list[GpuSample]:
         """Return the samples of a job's GPUs, oldest first."""
@@ -168,49 +268,78 @@ class JobQueries:
 
     def last_timed_attempt(self, job_id: str) -> Attempt | None:
         """Return the newest attempt in which a rank measured its steps."""
-        query = select(ATTEMPTS).where(ATTEMPTS.c.job_id == escape_column(job_id), ATTEMPTS.c.ranks.contains('"recent_times":{'))
+        query = select(ATTEMPTS).where(
+            ATTEMPTS.c.job_id == escape_column(job_id),
+            ATTEMPTS.c.ranks.contains('"recent_times":{'),
+        )
         found = self._rows(query.order_by(ATTEMPTS.c.number.desc()).limit(1))
         return next(iter(decode_readable_rows(Attempt, ATTEMPTS, found)), None)
 
-    def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident | None:
-        query = select(INCIDENTS).filter_by(job_id=escape_column(job_id), attempt=attempt, generation=generation, number=number)
+    def incident(
+        self, job_id: str, attempt: int, generation: int, number: int = 0
+    ) -> Incident | None:
+        query = select(INCIDENTS).filter_by(
+            job_id=escape_column(job_id), attempt=attempt, generation=generation, number=number
+        )
         return self._one(Incident, INCIDENTS, query)
 
     def brief_incidents(self, job_id: str) -> list[Incident]:
         """Return all incidents, oldest first, without excerpts and stacks."""
-        query = _BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == escape_column(job_id)).order_by(INCIDENTS.c.id)
+        query = _BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == escape_column(job_id)).order_by(
+            INCIDENTS.c.id
+        )
         return decode_readable_rows(Incident, INCIDENTS, self._rows(query))
 
-    def incidents(self, job_id: str, limit: int, after: str | None) -> tuple[list[Incident], str | None]:
+    def incidents(
+        self, job_id: str, limit: int, after: str | None
+    ) -> tuple[list[Incident], str | None]:
         """Return a page of incidents, oldest first, and the next cursor. Raises BadCursor."""
         return self._history("incidents", Incident, INCIDENTS, job_id, limit, after)
 
-    def events(self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False) -> tuple[list[JobEvent], str | None]:
+    def events(
+        self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False
+    ) -> tuple[list[JobEvent], str | None]:
         """Return a page of events and the next cursor. Raises BadCursor."""
-        return self._history("events", JobEvent, EVENTS, job_id, limit, after, newest_first=newest_first)
+        return self._history(
+            "events", JobEvent, EVENTS, job_id, limit, after, newest_first=newest_first
+        )
 
     def events_after(self, job_id: str, event_id: int, limit: int) -> list[JobEvent]:
         """Return up to ``limit`` events with an id above ``event_id``, oldest first."""
-        newer = select(EVENTS).where(EVENTS.c.job_id == escape_column(job_id), EVENTS.c.id > event_id)
-        return decode_readable_rows(JobEvent, EVENTS, self._rows(newer.order_by(EVENTS.c.id).limit(limit)))
+        newer = select(EVENTS).where(
+            EVENTS.c.job_id == escape_column(job_id), EVENTS.c.id > event_id
+        )
+        return decode_readable_rows(
+            JobEvent, EVENTS, self._rows(newer.order_by(EVENTS.c.id).limit(limit))
+        )
 
     def warnings(self, job_ids: Collection[str]) -> dict[str, list[JobEvent]]:
         """Return by job id the events that say that a resume is or will be wrong, oldest first."""
         by_job: dict[str, list[JobEvent]] = {job_id: [] for job_id in job_ids}
         found = self._rows(_WARNINGS, ids=[*by_job])
         # With ORDER BY, the database may prefer the index that reads all events of a job.
-        for event in sorted(decode_readable_rows(JobEvent, EVENTS, found), key=lambda event: event.id or 0):
+        for event in sorted(
+            decode_readable_rows(JobEvent, EVENTS, found), key=lambda event: event.id or 0
+        ):
             by_job[event.job_id].append(event)
         return by_job
 
-    def checkpoints(self, job_id: str, limit: int, after: str | None) -> tuple[list[TrackedCheckpoint], str | None]:
+    def checkpoints(
+        self, job_id: str, limit: int, after: str | None
+    ) -> tuple[list[TrackedCheckpoint], str | None]:
         """Return a page of checkpoints, newest first, and the next cursor. Raises BadCursor."""
-        return self._history("checkpoints", TrackedCheckpoint, CHECKPOINTS, job_id, limit, after, newest_first=True)
+        return self._history(
+            "checkpoints", TrackedCheckpoint, CHECKPOINTS, job_id, limit, after, newest_first=True
+        )
 
     def checkpoint(self, job_id: str, step: int) -> TrackedCheckpoint | None:
         """Return the newest checkpoint of a step."""
-        query = select(CHECKPOINTS).where(CHECKPOINTS.c.job_id == escape_column(job_id), CHECKPOINTS.c.step == step)
-        query = query.order_by(CHECKPOINTS.c.attempt.desc(), CHECKPOINTS.c.generation.desc()).limit(1)
+        query = select(CHECKPOINTS).where(
+            CHECKPOINTS.c.job_id == escape_column(job_id), CHECKPOINTS.c.step == step
+        )
+        query = query.order_by(CHECKPOINTS.c.attempt.desc(), CHECKPOINTS.c.generation.desc()).limit(
+            1
+        )
         return self._one(TrackedCheckpoint, CHECKPOINTS, query)
 
     def figures(self) -> JobMetrics:
@@ -218,14 +347,26 @@ class JobQueries:
         return read_job_metrics(self._engine)
 
     def _history(
-        self, kind: str, cls: type[T], table: Table, job_id: str, limit: int, after: str | None, *, newest_first: bool = False
+        self,
+        kind: str,
+        cls: type[T],
+        table: Table,
+        job_id: str,
+        limit: int,
+        after: str | None,
+        *,
+        newest_first: bool = False,
     ) -> tuple[list[T], str | None]:
         query = select(table).where(table.c.job_id == escape_column(job_id))
         if after is not None:
             (last,) = cursors.decode_cursor(kind, after, (int,))
             query = query.where(table.c.id < last if newest_first else table.c.id > last)
-        found = self._rows(query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1))
-        following = cursors.encode_cursor(kind, (found[limit - 1].id,)) if len(found) > limit else None
+        found = self._rows(
+            query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1)
+        )
+        following = (
+            cursors.encode_cursor(kind, (found[limit - 1].id,)) if len(found) > limit else None
+        )
         return decode_readable_rows(cls, table, found[:limit]), following
 
     def _one(self, cls: type[T], table: Table, query: Executable) -> T | None:

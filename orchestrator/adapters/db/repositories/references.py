@@ -1,7 +1,9 @@
 """The table of references. Whatever removes or damages data asks it first.
 
-- A row stays as long as its job. Whether it still holds follows from the job's state, so nothing has to release it.
-- A submit and a removal lock the same source before they look. So one of them sees the other, also with several servers.
+- A row stays as long as its job. Whether it still holds follows from the job's state, so nothing
+  has to release it.
+- A submit and a removal lock the same source before they look. So one of them sees the other, also
+  with several servers.
 """
 
 from __future__ import annotations
@@ -38,7 +40,11 @@ from workers.contract.messages import Origin
 
 _ACTIVE = JOBS.c.state.not_in(FINAL_STATES)
 _HOLDS = or_(
-    and_(REFERENCES.c.kind == ReferenceKind.START_FROM.value, _ACTIVE, JOBS.c.checkpoint_step.is_(None)),
+    and_(
+        REFERENCES.c.kind == ReferenceKind.START_FROM.value,
+        _ACTIVE,
+        JOBS.c.checkpoint_step.is_(None),
+    ),
     and_(REFERENCES.c.kind == ReferenceKind.INPUT.value, _ACTIVE),
     REFERENCES.c.kind.in_([ReferenceKind.STORAGE.value, ReferenceKind.BUNDLE.value]),
 )
@@ -75,35 +81,53 @@ class SqlReferences:
         """Return those of the jobs that exist and have a readable spec."""
         if not job_ids:
             return []
-        query = select(*JOBS.c["id", "project", "spec", "origin", "ended_at"]).where(JOBS.c.id.in_(job_ids))
+        query = select(*JOBS.c["id", "project", "spec", "origin", "ended_at"]).where(
+            JOBS.c.id.in_(job_ids)
+        )
         with read_transaction(self._engine) as connection:
             rows = connection.execute(query).mappings().all()
         return [job for columns in rows if (job := _parse_definition(dict(columns)))]
 
     def record(self, references: Mapping[str, Collection[DataReference]]) -> None:
-        """Save the references of unrecorded jobs, by job id. Skips jobs that another server has recorded or deleted meanwhile."""
-        unrecorded = select(JOBS.c.id).filter_by(references_recorded=False).where(JOBS.c.id.in_(references))
+        """Save the references of unrecorded jobs, by job id.
+
+        Skips jobs that another server has recorded or deleted meanwhile.
+        """
+        unrecorded = (
+            select(JOBS.c.id).filter_by(references_recorded=False).where(JOBS.c.id.in_(references))
+        )
         with write_transaction(self._engine) as connection:
             job_ids = connection.scalars(unrecorded.order_by(*_SETS_FIRST).with_for_update()).all()
             for job_id in job_ids:
                 insert_references(connection, job_id, references[job_id])
-            connection.execute(update(JOBS).where(JOBS.c.id.in_(job_ids)).values(references_recorded=True))
+            connection.execute(
+                update(JOBS).where(JOBS.c.id.in_(job_ids)).values(references_recorded=True)
+            )
 
     def list_needed_sources(self) -> set[str]:
         with read_transaction(self._engine) as connection:
-            return set(connection.scalars(select(REFERENCES.c.source).join(JOBS).where(_HOLDS).distinct()))
+            return set(
+                connection.scalars(select(REFERENCES.c.source).join(JOBS).where(_HOLDS).distinct())
+            )
 
     def find_checkpoint_dependents(self, job_id: str, url: str) -> list[DependentJob]:
         with read_transaction(self._engine) as connection:
             return _find_dependents(connection, _names_checkpoint(job_id, url))
 
     def begin_unpin(self, job_id: str, url: str) -> list[DependentJob]:
-        """Mark a checkpoint as unpinned, so that no new job relies on its pin. If jobs need it, return them and change nothing."""
+        """Mark a checkpoint as unpinned, so that no new job relies on its pin.
+
+        If jobs need it, return them and change nothing.
+        """
         with write_transaction(self._engine) as connection:
             lock_jobs(connection, [job_id])
             dependents = _find_dependents(connection, _names_checkpoint(job_id, url))
             if not dependents:
-                connection.execute(update(CHECKPOINTS).filter_by(job_id=job_id, url=escape_column(url)).values(pinned_at=None))
+                connection.execute(
+                    update(CHECKPOINTS)
+                    .filter_by(job_id=job_id, url=escape_column(url))
+                    .values(pinned_at=None)
+                )
         return dependents
 
     def begin_upload_deletion(self, upload_id: str) -> list[DependentJob]:
@@ -128,11 +152,16 @@ def _parse_definition(columns: Mapping[str, Any]) -> JobDefinition | None:
 
 
 def lock_jobs(connection: Connection, job_ids: Collection[str]) -> set[str]:
-    """Lock jobs and their sets until the transaction ends. Return those that are neither deleted nor being deleted."""
+    """Lock jobs and their sets until the transaction ends.
+
+    Return those that are neither deleted nor being deleted.
+    """
     if not job_ids:
         return set()
     set_ids = connection.scalars(select(JOBS.c.member_of).where(JOBS.c.id.in_(job_ids))).all()
-    query = select(JOBS.c.id, JOBS.c.member_of, JOBS.c.deleting_at).where(JOBS.c.id.in_([*job_ids, *set_ids]))
+    query = select(JOBS.c.id, JOBS.c.member_of, JOBS.c.deleting_at).where(
+        JOBS.c.id.in_([*job_ids, *set_ids])
+    )
     jobs = connection.execute(query.order_by(*_SETS_FIRST).with_for_update()).all()
     deleting = {job.id for job in jobs if job.deleting_at is not None}
     return {job.id for job in jobs if deleting.isdisjoint((job.id, job.member_of))}
@@ -141,14 +170,18 @@ def lock_jobs(connection: Connection, job_ids: Collection[str]) -> set[str]:
 def lock_sources(connection: Connection, references: Collection[DataReference], job: Job) -> None:
     """Keep what a new job needs, and the job that it retries, until the transaction ends.
 
-    Raises Gone if a job is deleted. Raises InvalidSpec if an upload is deleted, or if a checkpoint may be pruned."""
+    Raises Gone if a job is deleted. Raises InvalidSpec if an upload is deleted, or if a checkpoint
+    may be pruned.
+    """
     sources = sorted({reference.source for reference in references})
     job_ids = {source for source in sources if JOB_ID.fullmatch(source)}
     if job.parent is not None:
         job_ids.add(job.parent)
     missing = job_ids - lock_jobs(connection, job_ids)
     if missing:
-        raise SourceDeletedError(f"job {min(missing)} was deleted, with its checkpoints and outputs")
+        raise SourceDeletedError(
+            f"job {min(missing)} was deleted, with its checkpoints and outputs"
+        )
     for source in sources:
         if source.startswith(SCHEME):
             _require_upload(connection, source.removeprefix(SCHEME))
@@ -168,30 +201,48 @@ def _lock_upload(connection: Connection, upload_id: str) -> None:
 def _require_upload(connection: Connection, upload_id: str) -> None:
     _lock_upload(connection, upload_id)
     if connection.scalar(select(DELETED_UPLOADS).filter_by(id=upload_id)):
-        raise InvalidSpecError(FieldError("inputs", f"upload {upload_id} was deleted; send it again with `keepstep upload`"))
+        raise InvalidSpecError(
+            FieldError(
+                "inputs", f"upload {upload_id} was deleted; send it again with `keepstep upload`"
+            )
+        )
 
 
 def _require_ended(connection: Connection, reference: DataReference) -> None:
     state = connection.scalar(select(JOBS.c.state).filter_by(id=reference.source))
     if state not in FINAL_STATES:
-        raise InvalidSpecError(FieldError(reference.kind.value, explain_pruned_folder(reference.source, str(state))))
+        raise InvalidSpecError(
+            FieldError(reference.kind.value, explain_pruned_folder(reference.source, str(state)))
+        )
 
 
 def _require_pin(connection: Connection, reference: DataReference) -> None:
-    """A coordinator prunes without the database. So a reference to an active job's checkpoint needs a pin, which it then holds."""
+    """A coordinator prunes without the database.
+
+    So a reference to an active job's checkpoint needs a pin, which it then holds.
+    """
     parsed = parse_folder_name(reference.checkpoint)
     if parsed is None:
         return
     job_id = reference.source
     step = parsed[0]
     state = connection.scalar(select(JOBS.c.state).filter_by(id=job_id))
-    pinned = connection.scalars(select(CHECKPOINTS.c.url).filter_by(job_id=job_id).where(CHECKPOINTS.c.pinned_at.is_not(None))).all()
+    pinned = connection.scalars(
+        select(CHECKPOINTS.c.url)
+        .filter_by(job_id=job_id)
+        .where(CHECKPOINTS.c.pinned_at.is_not(None))
+    ).all()
     if state not in FINAL_STATES and reference.checkpoint not in map(posixpath.basename, pinned):
-        raise InvalidSpecError(FieldError(reference.kind.value, explain_missing_pin(job_id, str(state), step)))
+        raise InvalidSpecError(
+            FieldError(reference.kind.value, explain_missing_pin(job_id, str(state), step))
+        )
 
 
 def find_job_dependents(connection: Connection, job_id: str) -> list[DependentJob]:
-    """Return the jobs that need data of a job or of its members. A reference to a sweep also means its best member."""
+    """Return the jobs that need data of a job or of its members.
+
+    A reference to a sweep also means its best member.
+    """
     members = select(JOBS.c.id).filter_by(member_of=job_id).correlate(None)
     sources = [job_id, *_list_sweeps_won(connection, job_id)]
     of_job = _find_dependents(connection, REFERENCES.c.source.in_(sources))
@@ -200,15 +251,26 @@ def find_job_dependents(connection: Connection, job_id: str) -> list[DependentJo
 
 def _list_sweeps_won(connection: Connection, job_id: str) -> list[str]:
     query = select(JOBS.c.id, JOBS.c.set_state).join(MEMBERS).where(MEMBERS.c.job_id == job_id)
-    winners = {set_id: _SET_STATE.validate_json(state).best for set_id, state in connection.execute(query)}
-    return [set_id for set_id, best in winners.items() if best is not None and best.job_id == job_id]
+    winners = {
+        set_id: _SET_STATE.validate_json(state).best for set_id, state in connection.execute(query)
+    }
+    return [
+        set_id for set_id, best in winners.items() if best is not None and best.job_id == job_id
+    ]
 
 
 def _names_checkpoint(job_id: str, url: str) -> ColumnElement[bool]:
-    return and_(REFERENCES.c.source == job_id, REFERENCES.c.checkpoint == escape_column(posixpath.basename(url)))
+    return and_(
+        REFERENCES.c.source == job_id,
+        REFERENCES.c.checkpoint == escape_column(posixpath.basename(url)),
+    )
 
 
 def _find_dependents(connection: Connection, condition: ColumnElement[bool]) -> list[DependentJob]:
-    query = select(JOBS.c.id, JOBS.c.project, REFERENCES.c.kind).join(REFERENCES).where(condition, _HOLDS)
+    query = (
+        select(JOBS.c.id, JOBS.c.project, REFERENCES.c.kind)
+        .join(REFERENCES)
+        .where(condition, _HOLDS)
+    )
     rows = connection.execute(query.order_by(*_SETS_FIRST, REFERENCES.c.kind))
     return [DependentJob(job_id, project, ReferenceKind(kind)) for job_id, project, kind in rows]

@@ -1,6 +1,7 @@
-"""Ends tokens and targets together with the token that created them. All functions run in the caller's transaction.
+"""Ends tokens and targets together with the token that created them.
 
-Creating locks the creator's token and user. Ending changes these rows before it looks for what they created, so it misses nothing.
+All functions run in the caller's transaction. Creating locks the creator's token and user. Ending
+changes these rows before it looks for what they created, so it misses nothing.
 """
 
 from __future__ import annotations
@@ -15,16 +16,26 @@ from orchestrator.errors import ForbiddenError
 
 
 def lock_creator(connection: Connection, token_id: str | None, permission: Permission) -> None:
-    """Raises Forbidden if the token has lost ``permission`` since its request began. None: the server's own token."""
+    """Raises Forbidden if the token has lost ``permission`` since its request began.
+
+    None: the server's own token.
+    """
     if token_id is None:
         return
-    role = connection.scalar(select(USERS.c.role).join(TOKENS).where(TOKENS.c.id == token_id).with_for_update())
+    role = connection.scalar(
+        select(USERS.c.role).join(TOKENS).where(TOKENS.c.id == token_id).with_for_update()
+    )
     if role is None or permission not in TABLE[UserRole(role)]:
-        raise ForbiddenError("your token was revoked or your role changed during this request; ask an admin")
+        raise ForbiddenError(
+            "your token was revoked or your role changed during this request; ask an admin"
+        )
 
 
 def revoke_tokens(connection: Connection, chosen: ColumnElement[bool]) -> list[str]:
-    """Delete the ``chosen`` tokens, and all that came from them. Return a description of each token and target that ended."""
+    """Delete the ``chosen`` tokens, and all that came from them.
+
+    Return a description of each token and target that ended.
+    """
     ended = []
     while tokens := connection.execute(select(TOKENS).where(chosen)).all():
         ids = [token.id for token in tokens]
@@ -36,11 +47,16 @@ def revoke_tokens(connection: Connection, chosen: ColumnElement[bool]) -> list[s
 
 
 def revoke_beyond_role(connection: Connection, user: UserRecord) -> list[str]:
-    """End what the user has created, but could not create with their present role. Returns like ``revoke_tokens``."""
+    """End what the user has created, but could not create with their present role.
+
+    Returns like ``revoke_tokens``.
+    """
     own = connection.scalars(select(TOKENS.c.id).where(TOKENS.c.user == user.name)).all()
     ended = []
     if Permission.ADMINISTER not in TABLE[user.role]:
-        ended += revoke_tokens(connection, TOKENS.c.created_with.in_(_inline(own)) & (TOKENS.c.user != user.name))
+        ended += revoke_tokens(
+            connection, TOKENS.c.created_with.in_(_inline(own)) & (TOKENS.c.user != user.name)
+        )
         _expire_with_creators(connection, own)
     if Permission.OPERATE not in TABLE[user.role]:
         ended += _remove_receivers(connection, own)
@@ -48,15 +64,28 @@ def revoke_beyond_role(connection: Connection, user: UserRecord) -> list[str]:
 
 
 def forget_expired(connection: Connection, before: float) -> None:
-    """Delete tokens that expired ``before`` (Unix seconds), unless they link their user to a token or a target."""
-    creators = [select(table.c.created_with).where(table.c.created_with.is_not(None)) for table in (TOKENS.alias(), TARGETS)]
-    connection.execute(delete(TOKENS).where(TOKENS.c.expires_at < before, *map(TOKENS.c.id.not_in, creators)))
+    """Delete tokens that expired ``before`` (Unix seconds), unless they link their user to a token
+    or a target.
+    """
+    creators = [
+        select(table.c.created_with).where(table.c.created_with.is_not(None))
+        for table in (TOKENS.alias(), TARGETS)
+    ]
+    connection.execute(
+        delete(TOKENS).where(TOKENS.c.expires_at < before, *map(TOKENS.c.id.not_in, creators))
+    )
 
 
 def _expire_with_creators(connection: Connection, creator_ids: Sequence[str]) -> None:
     creator = TOKENS.alias()
-    limit = select(creator.c.expires_at).where(creator.c.id == TOKENS.c.created_with).scalar_subquery()
-    shorten = update(TOKENS).where(TOKENS.c.created_with.in_(_inline(creator_ids)), TOKENS.c.expires_at > limit).values(expires_at=limit)
+    limit = (
+        select(creator.c.expires_at).where(creator.c.id == TOKENS.c.created_with).scalar_subquery()
+    )
+    shorten = (
+        update(TOKENS)
+        .where(TOKENS.c.created_with.in_(_inline(creator_ids)), TOKENS.c.expires_at > limit)
+        .values(expires_at=limit)
+    )
     while connection.execute(shorten).rowcount:  # each round reaches one more generation
         pass
 
@@ -69,5 +98,8 @@ def _remove_receivers(connection: Connection, token_ids: Sequence[str]) -> list[
 
 
 def _inline(token_ids: Sequence[str]) -> BindParameter[Sequence[str]]:
-    """Put the ids into the statement's text. A user can collect more expired tokens than a statement may have parameters."""
+    """Put the ids into the statement's text.
+
+    A user can collect more expired tokens than a statement may have parameters.
+    """
     return bindparam(None, token_ids, expanding=True, literal_execute=True)

@@ -1,4 +1,6 @@
-"""Remembers used tickets for all servers together: opened login links, sent drill forms, and sessions that signed out."""
+"""Remembers used tickets for all servers together: opened login links, sent drill forms, and
+sessions that signed out.
+"""
 
 from __future__ import annotations
 
@@ -21,4 +23,7 @@ def use_ticket(engine: Engine, ticket_id: str, now: float) -> bool:
 def is_ticket_used(engine: Engine, ticket_id: str) -> bool:
     """Return whether a ticket was used."""
     with read_transaction(engine) as connection:
-        return connection.scalar(select(USED_TICKETS.c.id).where(USED_TICKETS.c.id == ticket_id)) is not None
+        return (
+            connection.scalar(select(USED_TICKETS.c.id).where(USED_TICKETS.c.id == ticket_id))
+            is not None
+        )

@@ -32,7 +32,9 @@ class SqlStoredBytes:
 
     def of_item(self, user: str, item: str) -> int:
         with read_transaction(self._engine) as connection:
-            return connection.scalar(select(STORED_ITEMS.c.bytes).filter_by(user=user, item=item)) or 0
+            return (
+                connection.scalar(select(STORED_ITEMS.c.bytes).filter_by(user=user, item=item)) or 0
+            )
 
     def set(self, user: str, item: str, size: int) -> None:
         with write_transaction(self._engine) as connection:
@@ -41,11 +43,17 @@ class SqlStoredBytes:
     def add(self, user: str, item: str, size: int) -> None:
         with write_transaction(self._engine) as connection:
             insert_new(connection, STORED_ITEMS, [{"user": user, "item": item, "bytes": 0}], _KEY)
-            connection.execute(update(STORED_ITEMS).filter_by(user=user, item=item).values(bytes=STORED_ITEMS.c.bytes + size))
+            connection.execute(
+                update(STORED_ITEMS)
+                .filter_by(user=user, item=item)
+                .values(bytes=STORED_ITEMS.c.bytes + size)
+            )
 
 
 def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) -> None:
-    """Raise Refused ``too_many_jobs`` or ``storage_limit`` unless the user of a new job may add it."""
+    """Raise Refused ``too_many_jobs`` or ``storage_limit`` unless the user of a new job
+    may add it.
+    """
     # So that concurrent submits see each other.
     connection.execute(select(USERS.c.name).filter_by(name=job.user).with_for_update())
     added = job.set_state.parallel if job.set_state else 1
@@ -58,9 +66,18 @@ def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) ->
 
 
 def _count_waiting_jobs(connection: Connection, user: str) -> int:
-    """An active set counts with all members that it may queue at a time, so starting one needs no check."""
-    single = select(func.count()).where(JOBS.c.user == user, JOBS.c.state.in_(_WAITING), JOBS.c.kind == "job", JOBS.c.member_of == "")
-    sets = select(JOBS.c.set_state).where(JOBS.c.user == user, JOBS.c.state.in_(OPEN_STATES), JOBS.c.kind != "job")
+    """An active set counts with all members that it may queue at a time, so starting one needs no
+    check.
+    """
+    single = select(func.count()).where(
+        JOBS.c.user == user,
+        JOBS.c.state.in_(_WAITING),
+        JOBS.c.kind == "job",
+        JOBS.c.member_of == "",
+    )
+    sets = select(JOBS.c.set_state).where(
+        JOBS.c.user == user, JOBS.c.state.in_(OPEN_STATES), JOBS.c.kind != "job"
+    )
     members = sum(_SET_STATE.validate_json(state).parallel for state in connection.scalars(sets))
     return connection.execute(single).scalar_one() + members
 
@@ -69,5 +86,9 @@ def _sum_stored_bytes(connection: Connection, user: str) -> float:
     sent = select(func.sum(STORED_ITEMS.c.bytes)).where(STORED_ITEMS.c.user == user)
     # Jobs report these sizes, so a sum of integers could overflow.
     reported = cast(CHECKPOINTS.c.bytes, Double)
-    saved = select(func.sum(reported)).join_from(JOBS, CHECKPOINTS).where(JOBS.c.user == user, reported > 0)
+    saved = (
+        select(func.sum(reported))
+        .join_from(JOBS, CHECKPOINTS)
+        .where(JOBS.c.user == user, reported > 0)
+    )
     return sum(float(connection.scalar(query) or 0) for query in (sent, saved))

@@ -1,4 +1,6 @@
-"""Finds this machine's name, and the cores and memory that this process may use in its container, systemd unit or Slurm job."""
+"""Finds this machine's name, and the cores and memory that this process may use in its container,
+systemd unit or Slurm job.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,10 @@ def usable_memory() -> int:
 
 
 def machine_name() -> str:
-    """Return the host's name. A host without one of its own, such as "localhost", gets a name that survives reboots."""
+    """Return the host's name.
+
+    A host without one of its own, such as "localhost", gets a name that survives reboots.
+    """
     return name_of_host(socket.gethostname()) or f"node-{_hash_identity()}"
 
 

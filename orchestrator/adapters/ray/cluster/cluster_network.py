@@ -1,4 +1,7 @@
-"""Chooses the address, port and token of an embedded cluster that other machines join. They store all three, so these stay the same."""
+"""Chooses the address, port and token of an embedded cluster that other machines join.
+
+They store all three, so these stay the same.
+"""
 
 from __future__ import annotations
 
@@ -14,33 +17,53 @@ from orchestrator.saved_options import ClusterNetwork, load_network
 # Ray's usual one first. A port that the kernel picks could go to any connection while the cluster
 # is down.
 PORTS = range(6379, 6479)
-USE_OWN_ADDRESS = "give `--host` the address at which the other machines reach this one (`hostname -I` lists them)"
+USE_OWN_ADDRESS = (
+    "give `--host` the address at which the other machines reach this one (`hostname -I` lists "
+    "them)"
+)
 
 
 def resolve_host(host: str) -> str:
-    """Return the IP address that ``host`` means. Raises SettingsError unless other machines can reach this one there."""
+    """Return the IP address that ``host`` means.
+
+    Raises SettingsError unless other machines can reach this one there.
+    """
     try:
         address = str(socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][4][0])
         _listen_briefly(address, 0)
     except (OSError, UnicodeError) as error:
-        raise SettingsError(f"host: {host} is not an address of this machine; {USE_OWN_ADDRESS}") from error
+        raise SettingsError(
+            f"host: {host} is not an address of this machine; {USE_OWN_ADDRESS}"
+        ) from error
     if ip_address(address).is_loopback or ip_address(address).is_unspecified:
-        raise SettingsError(f"host: {host} means {address} here, which other machines cannot reach; {USE_OWN_ADDRESS}")
+        raise SettingsError(
+            f"host: {host} means {address} here, which other machines cannot reach; "
+            f"{USE_OWN_ADDRESS}"
+        )
     return address
 
 
 def choose_network(state_dir: Path, host: str) -> ClusterNetwork:
-    """Return the token and port that joined machines know, or new ones. Raises SettingsError if the port is taken."""
+    """Return the token and port that joined machines know, or new ones.
+
+    Raises SettingsError if the port is taken.
+    """
     wildcard = "::" if ":" in resolve_host(host) else "0.0.0.0"  # Ray listens at all addresses
     known = load_network(state_dir)
     if known:
         if not _is_free(wildcard, known.port):
-            raise SettingsError(f"ray: another program has port {known.port}, where joined machines look for the cluster; stop it first")
+            raise SettingsError(
+                f"ray: another program has port {known.port}, where joined machines look for the "
+                "cluster; stop it first"
+            )
         return replace(known, host=host)
     for port in PORTS:
         if _is_free(wildcard, port):
             return ClusterNetwork(secrets.token_hex(32), port, host)
-    raise SettingsError(f"ray: other programs have all ports from {PORTS[0]} to {PORTS[-1]}; free one for the cluster")
+    raise SettingsError(
+        f"ray: other programs have all ports from {PORTS[0]} to {PORTS[-1]}; "
+        "free one for the cluster"
+    )
 
 
 def _is_free(address: str, port: int) -> bool:
@@ -52,4 +75,6 @@ def _is_free(address: str, port: int) -> bool:
 
 
 def _listen_briefly(address: str, port: int) -> None:
-    socket.create_server((address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET).close()
+    socket.create_server(
+        (address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET
+    ).close()

@@ -1,4 +1,6 @@
-"""Finds the processes of an embedded cluster on this machine by its mark, and holds the guards of the server's port in one of them."""
+"""Finds the processes of an embedded cluster on this machine by its mark, and holds the guards of
+the server's port in one of them.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +23,19 @@ HEAD = {"gcs_server": "", "raylet": "/sockets/raylet"}
 
 
 def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:
-    """Return the running processes of the head, by name. The cluster is lost without its control service or this raylet."""
+    """Return the running processes of the head, by name.
+
+    The cluster is lost without its control service or this raylet.
+    """
     found = {}
     for process in list_own_processes(cluster):
         command = read_command_line(process)
         for name, sign in HEAD.items():
-            if command and command[0].endswith(f"/{name}") and any(word.endswith(sign) for word in command):
+            if (
+                command
+                and command[0].endswith(f"/{name}")
+                and any(word.endswith(sign) for word in command)
+            ):
                 found[name] = process
     return found
 
@@ -34,20 +43,32 @@ def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:
 def find_raylets(cluster: ClusterRecord) -> dict[int, psutil.Process]:
     """Return the raylets of the nodes, without the head, by node number."""
     signs = (
-        (process, re.search(r"/sockets/raylet-(\d+)\b", " ".join(read_command_line(process)))) for process in list_own_processes(cluster)
+        (process, re.search(r"/sockets/raylet-(\d+)\b", " ".join(read_command_line(process))))
+        for process in list_own_processes(cluster)
     )
-    return {int(sign[1]): process for process, sign in signs if sign is not None and process.name() == "raylet"}
+    return {
+        int(sign[1]): process
+        for process, sign in signs
+        if sign is not None and process.name() == "raylet"
+    }
 
 
 def hold_guards(cluster: ClusterRecord, guards: Sequence[int]) -> None:
-    """Keep these descriptors open in a process of the cluster, instead of the previous server's. Raises Unavailable."""
+    """Keep these descriptors open in a process of the cluster, instead of the previous server's.
+
+    Raises Unavailable.
+    """
     previous = list_guard_holders(cluster)
     try:
         subprocess.check_call(
             ["sh", "-c", "sleep infinity </dev/null >/dev/null 2>&1 &"],
             pass_fds=guards,
             cwd="/",
-            env={"PATH": os.environ.get("PATH", os.defpath), CLUSTER_MARK: cluster.id, GUARD_MARK: "1"},
+            env={
+                "PATH": os.environ.get("PATH", os.defpath),
+                CLUSTER_MARK: cluster.id,
+                GUARD_MARK: "1",
+            },
             start_new_session=True,
         )
     except (OSError, subprocess.CalledProcessError) as error:
@@ -56,7 +77,9 @@ def hold_guards(cluster: ClusterRecord, guards: Sequence[int]) -> None:
 
 
 def list_guard_holders(cluster: ClusterRecord) -> set[psutil.Process]:
-    return {process for process in list_own_processes(cluster) if read_variable(process.pid, GUARD_MARK)}
+    return {
+        process for process in list_own_processes(cluster) if read_variable(process.pid, GUARD_MARK)
+    }
 
 
 def kill_all(processes: set[psutil.Process]) -> None:
@@ -67,11 +90,16 @@ def kill_all(processes: set[psutil.Process]) -> None:
 
 
 def list_cluster_processes(cluster_id: str) -> set[psutil.Process]:
-    """Return living processes with the cluster's mark, and their descendants, without this process and its ancestors."""
+    """Return living processes with the cluster's mark, and their descendants, without this process
+    and its ancestors.
+    """
     marked: set[psutil.Process] = set()
     for process in psutil.process_iter():
         try:
-            if read_variable(process.pid, CLUSTER_MARK) == cluster_id and process.status() != psutil.STATUS_ZOMBIE:
+            if (
+                read_variable(process.pid, CLUSTER_MARK) == cluster_id
+                and process.status() != psutil.STATUS_ZOMBIE
+            ):
                 marked |= {process, *process.children(recursive=True)}
         except (psutil.NoSuchProcess, psutil.AccessDenied):
             continue
@@ -80,7 +108,10 @@ def list_cluster_processes(cluster_id: str) -> set[psutil.Process]:
 
 
 def list_own_processes(cluster: ClusterRecord) -> Iterator[psutil.Process]:
-    """Yield the cluster's processes of this user. Others can read its id from folder names, so they could fake Ray's processes."""
+    """Yield the cluster's processes of this user.
+
+    Others can read its id from folder names, so they could fake Ray's processes.
+    """
     for process in list_cluster_processes(cluster.id):
         with suppress(psutil.NoSuchProcess):
             if process.uids().real == os.getuid():

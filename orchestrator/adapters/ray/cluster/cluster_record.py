@@ -23,10 +23,16 @@ LabelsByNode = Mapping[str, Mapping[str, str]]
 
 @dataclass(frozen=True)
 class ClusterRecord:
-    """An embedded cluster. ``address``: host:port. ``temp_dir``: Ray's files. ``nodes``: without the head. ``cpus_per_node``: None means
-    all cores, at least 2. ``labels``: by node name. ``version``: of the KeepStep that started it; 0.1 has left that out.
-    ``certificate``: the path of its PEM file; 0.2 has none. ``gpus_per_node``: None means that the nodes divide all GPUs.
-    ``host``, ``port``: the IP address and port at which other machines join; without them, it stays on loopback."""
+    """An embedded cluster.
+
+    ``address``: host:port. ``temp_dir``: Ray's files. ``nodes``: without the head.
+    ``cpus_per_node``: None means all cores, at least 2. ``labels``: by node name. ``version``: of
+    the KeepStep that started it; 0.1 has left that out.
+    ``certificate``: the path of its PEM file; 0.2 has none. ``gpus_per_node``: None means that the
+    nodes divide all GPUs.
+    ``host``, ``port``: the IP address and port at which other machines join; without them, it stays
+    on loopback.
+    """
 
     id: str
     address: str
@@ -44,25 +50,40 @@ class ClusterRecord:
     @property
     def ray_variables(self) -> dict[str, str]:
         """The environment that its processes and drivers must share."""
-        tls = ray_tls.tls_variables(Path(self.certificate)) if self.certificate else {ray_tls.USE_TLS: "0"}
+        tls = (
+            ray_tls.tls_variables(Path(self.certificate))
+            if self.certificate
+            else {ray_tls.USE_TLS: "0"}
+        )
         return ray_environment(self.token, loopback=not self.host) | tls
 
 
 def own_version() -> str:
-    """Return what must be equal in the server and the nodes. The schema tells apart the states of development between two releases."""
+    """Return what must be equal in the server and the nodes.
+
+    The schema tells apart the states of development between two releases.
+    """
     return f"{version('keepstep')} with schema {SCHEMA}"
 
 
 def default_size(last: ClusterRecord, is_joinable: bool) -> ClusterRecord:
-    """Return a cluster that has only a size: that of the ``last`` one. One that opens to other machines gets one node with all GPUs."""
-    size = ClusterRecord("", "", "", "", last.nodes, last.gpus_per_node, last.cpus_per_node, last.labels)
+    """Return a cluster that has only a size: that of the ``last`` one.
+
+    One that opens to other machines gets one node with all GPUs.
+    """
+    size = ClusterRecord(
+        "", "", "", "", last.nodes, last.gpus_per_node, last.cpus_per_node, last.labels
+    )
     if not is_joinable:
         return replace(size, nodes=max(1, last.nodes))
     return size if last.host else replace(size, nodes=1, gpus_per_node=None)
 
 
 def cluster_folders(cluster: ClusterRecord) -> tuple[Path, ...]:
-    """Return the cluster's folders outside the state folder. Their names are random, so no other user can create them first."""
+    """Return the cluster's folders outside the state folder.
+
+    Their names are random, so no other user can create them first.
+    """
     return Path(cluster.temp_dir), cluster_shm_folder(cluster.id), cluster_tmp_folder(cluster.id)
 
 
@@ -79,7 +100,10 @@ def cluster_tmp_folder(cluster_id: str) -> Path:
 
 def folder_variables(cluster: ClusterRecord) -> dict[str, str]:
     """Return the variables that tell the cluster's processes where its folders are."""
-    return {SHM_ROOT: str(cluster_shm_folder(cluster.id)), TMP_ROOT: str(cluster_tmp_folder(cluster.id))}
+    return {
+        SHM_ROOT: str(cluster_shm_folder(cluster.id)),
+        TMP_ROOT: str(cluster_tmp_folder(cluster.id)),
+    }
 
 
 def load_cluster(state_dir: Path) -> ClusterRecord | None:
@@ -90,7 +114,10 @@ def load_cluster(state_dir: Path) -> ClusterRecord | None:
 
 
 def load_last_cluster(state_dir: Path) -> ClusterRecord:
-    """Return the newest cluster that did start, lost or stopped. If there was none, return one of the default size."""
+    """Return the newest cluster that did start, lost or stopped.
+
+    If there was none, return one of the default size.
+    """
     lost = load_cluster(state_dir)
     if lost is not None and lost.address:
         return lost

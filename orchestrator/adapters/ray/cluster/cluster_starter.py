@@ -1,4 +1,6 @@
-"""Runs the program ``local_nodes`` for an embedded cluster, in the environment that all its processes inherit."""
+"""Runs the program ``local_nodes`` for an embedded cluster, in the environment that all its
+processes inherit.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +29,13 @@ class ClusterStartError(Exception):
     """Ray did not start. None of its processes are left."""
 
 
-def launch_cluster(state_dir: Path, cluster: ClusterRecord, numbers: Iterable[int], limit_s: float) -> str:
-    """Start the head and the nodes ``numbers``, which count from 1. Return the head's address. Raises StartFailed, SettingsError."""
+def launch_cluster(
+    state_dir: Path, cluster: ClusterRecord, numbers: Iterable[int], limit_s: float
+) -> str:
+    """Start the head and the nodes ``numbers``, which count from 1.
+
+    Return the head's address. Raises StartFailed, SettingsError.
+    """
     log_path = state_dir / "cluster.log"
     log_path.unlink(missing_ok=True)
     with begin_nodes(state_dir, cluster, numbers) as starter:
@@ -36,7 +43,9 @@ def launch_cluster(state_dir: Path, cluster: ClusterRecord, numbers: Iterable[in
             output, _ = starter.communicate(timeout=limit_s)
         except subprocess.TimeoutExpired as error:
             starter.kill()
-            raise ClusterStartError(f"Ray did not start within {limit_s:.0f} s (see {log_path})") from error
+            raise ClusterStartError(
+                f"Ray did not start within {limit_s:.0f} s (see {log_path})"
+            ) from error
         except BaseException:  # a signal
             starter.kill()
             raise
@@ -49,7 +58,9 @@ def launch_cluster(state_dir: Path, cluster: ClusterRecord, numbers: Iterable[in
     return str(answer["address"])
 
 
-def begin_nodes(state_dir: Path, cluster: ClusterRecord, numbers: Iterable[int]) -> subprocess.Popen[str]:
+def begin_nodes(
+    state_dir: Path, cluster: ClusterRecord, numbers: Iterable[int]
+) -> subprocess.Popen[str]:
     wanted = {
         # Ray makes this folder writable for all users, but they cannot enter its parent.
         "temp_dir": f"{cluster.temp_dir}/ray",
@@ -78,12 +89,26 @@ def begin_nodes(state_dir: Path, cluster: ClusterRecord, numbers: Iterable[int])
 
 
 def _environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str]:
-    """Return this process's environment without the server's secrets and settings for other clusters."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "KEEPSTEP_"))}
+    """Return this process's environment without the server's secrets and settings for other
+    clusters.
+    """
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("RAY_", "KEEPSTEP_"))
+    }
     own = {
         CLUSTER_MARK: cluster.id,
         cache.ROOT: os.environ.get(cache.ROOT) or str(state_dir.absolute() / "cache"),
-        **{name: os.environ.get(name, "") for name in (cache.LIMIT, container_engines.ENGINE, container_engines.OPTIONS, TRUSTED_NETWORKS)},
+        **{
+            name: os.environ.get(name, "")
+            for name in (
+                cache.LIMIT,
+                container_engines.ENGINE,
+                container_engines.OPTIONS,
+                TRUSTED_NETWORKS,
+            )
+        },
         **({JOINABLE_MARK: "1"} if cluster.host else {}),
         # Else Ray overwrites the environment, and CLUSTER_MARK in it, with process titles.
         "SPT_NOENV": "1",

@@ -1,11 +1,16 @@
-"""The embedded Ray cluster of ``keepstep up``. It outlives the server, which finds it again through the state folder.
+"""The embedded Ray cluster of ``keepstep up``.
 
-- All its processes have KEEPSTEP_CLUSTER=<cluster id> in their environment. KeepStep signals no others.
+It outlives the server, which finds it again through the state folder.
+
+- All its processes have KEEPSTEP_CLUSTER=<cluster id> in their environment. KeepStep signals no
+  others.
 - The id is on disk before the first process starts, so the remains of a crash can be found.
-- Each state folder has its own cluster, with separate ports, token, temporary folder and shared memory.
+- Each state folder has its own cluster, with separate ports, token, temporary folder and shared
+  memory.
 - A new cluster starts only after all processes of the previous one have ended on this machine.
 - If a lost cluster leaves snapshots, the next one takes over its id, and with it its folders.
-- It listens on loopback, unless it has a ``host``. Other machines then join it, and their ranks can outlive it.
+- It listens on loopback, unless it has a ``host``. Other machines then join it, and their ranks can
+  outlive it.
 """
 
 from __future__ import annotations
@@ -53,7 +58,12 @@ from orchestrator.adapters.ray.cluster.cluster_record import (
     own_version,
     save_cluster,
 )
-from orchestrator.adapters.ray.cluster.cluster_starter import STARTER, ClusterStartError, begin_nodes, launch_cluster
+from orchestrator.adapters.ray.cluster.cluster_starter import (
+    STARTER,
+    ClusterStartError,
+    begin_nodes,
+    launch_cluster,
+)
 from orchestrator.adapters.ray.cluster.node_drain import name_jobs, unpark_snapshots
 from orchestrator.adapters.ray.session import START_S
 from orchestrator.errors import Unavailable
@@ -80,15 +90,21 @@ def start_cluster(
     labels: LabelsByNode | None = None,
     host: str | None = None,
 ) -> ClusterRecord:
-    """Return the cluster of this state folder, and start it if it does not run. Raises StartFailed, SettingsError.
+    """Return the cluster of this state folder, and start it if it does not run.
 
-    For sizes that are None, see ``default_size``. Each node can offer all cores of the machine, but gets GPUs of its own. ``host``: the
-    address or name at which other machines join.
+    Raises StartFailed, SettingsError. For sizes that are None, see ``default_size``. Each node can
+    offer all cores of the machine, but gets GPUs of its own. ``host``: the address or name at which
+    other machines join.
     """
     running = find_cluster(state_dir)
     if running is not None:
         return running
-    given: dict[str, Any] = {"nodes": nodes, "gpus_per_node": gpus_per_node, "cpus_per_node": cpus_per_node, "labels": labels}
+    given: dict[str, Any] = {
+        "nodes": nodes,
+        "gpus_per_node": gpus_per_node,
+        "cpus_per_node": cpus_per_node,
+        "labels": labels,
+    }
     wanted = default_size(load_last_cluster(state_dir), is_joinable=host is not None)
     wanted = replace(wanted, **{name: value for name, value in given.items() if value is not None})
     stop_cluster(state_dir, keep_snapshots=True)
@@ -106,27 +122,46 @@ def start_cluster(
             if why is None:
                 raise
             if number == TRIES or time.monotonic() > deadline:
-                raise ClusterStartError(f"{error}; {why}: close other programs, then try again") from error
+                raise ClusterStartError(
+                    f"{error}; {why}: close other programs, then try again"
+                ) from error
             _log.warning("%s; %s, so KeepStep tries again", error, why)
     raise AssertionError("the last try returns or raises")
 
 
 def _start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> ClusterRecord:
-    """Try once to start a cluster, until ``deadline`` (monotonic). Cleans up on failure. Raises StartFailed."""
+    """Try once to start a cluster, until ``deadline`` (monotonic).
+
+    Cleans up on failure. Raises StartFailed.
+    """
     # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
     temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")
     lost = load_cluster(state_dir)
     cluster_id = lost.id if lost else secrets.token_hex(8)
-    cluster = replace(wanted, id=cluster_id, token=wanted.token or secrets.token_hex(32), temp_dir=temp_dir, version=own_version())
+    cluster = replace(
+        wanted,
+        id=cluster_id,
+        token=wanted.token or secrets.token_hex(32),
+        temp_dir=temp_dir,
+        version=own_version(),
+    )
     save_cluster(state_dir, cluster)
     try:
         # Now, before other users can learn the name.
         for folder in (cluster_shm_folder(cluster.id), cluster_tmp_folder(cluster.id)):
             make_private(folder)
-        pem = ray_tls.issue_pem(cluster.token, {*ray_tls.list_local_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS)
+        pem = ray_tls.issue_pem(
+            cluster.token,
+            {*ray_tls.list_local_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS,
+        )
         cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
         with unpark_snapshots(open_parking(state_dir, cluster.id), _log.warning):
-            cluster = replace(cluster, address=launch_cluster(state_dir, cluster, range(1, cluster.nodes + 1), deadline - time.monotonic()))
+            cluster = replace(
+                cluster,
+                address=launch_cluster(
+                    state_dir, cluster, range(1, cluster.nodes + 1), deadline - time.monotonic()
+                ),
+            )
     except BaseException:
         stop_cluster(state_dir, keep_snapshots=True)
         raise
@@ -137,17 +172,22 @@ def _start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> ClusterRe
 def find_cluster(state_dir: Path) -> ClusterRecord | None:
     """Return the cluster of this state folder if its head's processes run, else None.
 
-    This does not connect to it. A connection may fail because of the caller, and ``start_cluster`` kills a cluster that is not found here.
+    This does not connect to it. A connection may fail because of the caller, and ``start_cluster``
+    kills a cluster that is not found here.
     """
     cluster = load_cluster(state_dir)
-    return cluster if cluster is not None and cluster.address and len(find_head(cluster)) == len(HEAD) else None
+    return (
+        cluster
+        if cluster is not None and cluster.address and len(find_head(cluster)) == len(HEAD)
+        else None
+    )
 
 
 class EmbeddedCluster:
     """Implements connection.ClusterProvider with the cluster of a state folder.
 
-    ``port_guards``: descriptors of sockets that stay open as long as the cluster's jobs may run. For the other arguments, see
-    ``start_cluster``.
+    ``port_guards``: descriptors of sockets that stay open as long as the cluster's jobs may run.
+    For the other arguments, see ``start_cluster``.
     """
 
     def __init__(
@@ -173,31 +213,50 @@ class EmbeddedCluster:
 
     def open(self) -> tuple[str, dict[str, str]]:
         try:
-            cluster = start_cluster(self._state_dir, self._nodes, self._gpus, labels=self._labels, host=self._host)
+            cluster = start_cluster(
+                self._state_dir, self._nodes, self._gpus, labels=self._labels, host=self._host
+            )
         except (ClusterStartError, OSError) as error:
             raise Unavailable(f"ray: {error}") from error
-        for name, wanted, has in (("nodes", self._nodes, cluster.nodes), ("gpus-per-node", self._gpus, cluster.gpus_per_node)):
+        for name, wanted, has in (
+            ("nodes", self._nodes, cluster.nodes),
+            ("gpus-per-node", self._gpus, cluster.gpus_per_node),
+        ):
             if wanted not in (None, has):
                 shown = "all" if has is None else has
                 raise SettingsError(
-                    f"{name}: the running cluster has {shown}, not {wanted}; leave out `--{name}`, or first run `keepstep down`"
+                    f"{name}: the running cluster has {shown}, not {wanted}; "
+                    f"leave out `--{name}`, or first run `keepstep down`"
                 )
         if self._labels not in (None, cluster.labels):
-            raise SettingsError("local_labels: the running cluster has other labels; leave the setting out, or first run `keepstep down`")
-        self._nodes, self._gpus, self._head, self._raylets = cluster.nodes, cluster.gpus_per_node, find_head(cluster), find_raylets(cluster)
+            raise SettingsError(
+                "local_labels: the running cluster has other labels; "
+                "leave the setting out, or first run `keepstep down`"
+            )
+        self._nodes, self._gpus, self._head, self._raylets = (
+            cluster.nodes,
+            cluster.gpus_per_node,
+            find_head(cluster),
+            find_raylets(cluster),
+        )
         self.here = {} if cluster.host else folder_variables(cluster)
         if self._port_guards:
             hold_guards(cluster, self._port_guards)
         return cluster.address, cluster.ray_variables
 
     def restart_lost_nodes(self) -> None:
-        """Restart nodes whose raylet has ended. Raylets also exit after Ray has not heard from them for some seconds."""
+        """Restart nodes whose raylet has ended.
+
+        Raylets also exit after Ray has not heard from them for some seconds.
+        """
         if self._restart is not None and self._restart.poll() is None:
             return
         if not self._lost() or time.monotonic() - self._restarted_at < RESTART_INTERVAL_S:
             return
         self._restarted_at, cluster = time.monotonic(), load_cluster(self._state_dir)
-        if cluster is None or any(STARTER in read_command_line(process) for process in list_own_processes(cluster)):
+        if cluster is None or any(
+            STARTER in read_command_line(process) for process in list_own_processes(cluster)
+        ):
             return  # a previous server already restarts them
         self._raylets = find_raylets(cluster)
         lost = self._lost()
@@ -207,18 +266,26 @@ class EmbeddedCluster:
 
     def _lost(self) -> list[int]:
         return [
-            number for number in range(1, (self._nodes or 0) + 1) if not (number in self._raylets and is_running(self._raylets[number]))
+            number
+            for number in range(1, (self._nodes or 0) + 1)
+            if not (number in self._raylets and is_running(self._raylets[number]))
         ]
 
     def gone(self) -> str | None:
-        missing = sorted(HEAD.keys() - {name for name, process in self._head.items() if is_running(process)})
+        missing = sorted(
+            HEAD.keys() - {name for name, process in self._head.items() if is_running(process)}
+        )
         return f"the processes of its head have ended ({', '.join(missing)})" if missing else None
 
 
 def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
-    """End all processes of the cluster and remove its files, except for the record of its size. Returns False if there was no cluster.
+    """End all processes of the cluster and remove its files, except for the record of its size.
 
-    ``keep_snapshots``: if it had jobs, their files and the cluster's record stay for the next cluster."""
+    Returns False if there was no cluster.
+
+    ``keep_snapshots``: if it had jobs, their files and the cluster's record stay for the next
+    cluster.
+    """
     cluster = load_cluster(state_dir)
     if cluster is None:
         return False
@@ -245,7 +312,10 @@ def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
         if cluster.address:
             save_cluster(state_dir, cluster, LAST_CLUSTER)
         return True
-    for mark in (*cluster_tmp_folder(cluster.id).glob("job-*"), *cluster_shm_folder(cluster.id).glob("job-*")):
+    for mark in (
+        *cluster_tmp_folder(cluster.id).glob("job-*"),
+        *cluster_shm_folder(cluster.id).glob("job-*"),
+    ):
         remove_home(mark.name)
     for folder in cluster_folders(cluster):
         remove_own(folder)
@@ -259,8 +329,14 @@ def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
     return True
 
 
-def stop_and_park(state_dir: Path, job_ids: Collection[str] | None, say: Callable[[str], None]) -> None:
-    """Like ``stop_cluster``, but the snapshots of these jobs wait in the state folder for the next cluster. None: those of all jobs."""
+def stop_and_park(
+    state_dir: Path, job_ids: Collection[str] | None, say: Callable[[str], None]
+) -> None:
+    """Like ``stop_cluster``, but the snapshots of these jobs wait in the state folder for the next
+    cluster.
+
+    None: those of all jobs.
+    """
     stop_cluster(state_dir, keep_snapshots=True)
     cluster = load_cluster(state_dir)
     if cluster is None:
@@ -276,7 +352,10 @@ def stop_and_park(state_dir: Path, job_ids: Collection[str] | None, say: Callabl
             parking.park(folder, lambda: None)
         except OSError as error:
             is_complete = False
-            say(f"warning: the snapshots of {job} stay in shared memory: {error}. If this machine reboots now, the job may repeat steps")
+            say(
+                f"warning: the snapshots of {job} stay in shared memory: {error}. "
+                "If this machine reboots now, the job may repeat steps"
+            )
     if is_complete:
         stop_cluster(state_dir)
 
@@ -287,7 +366,13 @@ def open_parking(state_dir: Path, cluster_id: str) -> SnapshotParking:
 
 
 def _can_pass_on(cluster: ClusterRecord) -> bool:
-    """Return whether jobs have left shared memory, and no other user has taken the name of a folder that was cleaned."""
+    """Return whether jobs have left shared memory, and no other user has taken the name of a folder
+    that was cleaned.
+    """
     shm = cluster_shm_folder(cluster.id)
     tmp = cluster_tmp_folder(cluster.id)
-    return is_own_folder(shm) and any(shm.glob("job-*")) and (is_own_folder(tmp) or not os.path.lexists(tmp))
+    return (
+        is_own_folder(shm)
+        and any(shm.glob("job-*"))
+        and (is_own_folder(tmp) or not os.path.lexists(tmp))
+    )

@@ -1,7 +1,7 @@
 """Divides the GPUs of this machine among the nodes of the embedded cluster. PURE.
 
-Ray numbers the GPUs of each node from 0, and translates the numbers with the raylet's list of visible GPUs. Without such a list, all nodes
-would use the same GPUs.
+Ray numbers the GPUs of each node from 0, and translates the numbers with the raylet's list of
+visible GPUs. Without such a list, all nodes would use the same GPUs.
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ HIP = AMD.visible
 
 
 def usable_gpus(variable: str, env: Mapping[str, str], found: int) -> list[str] | None:
-    """Return the GPUs that the cluster may use, as ``variable`` names them. ``found``: how many the driver reports.
+    """Return the GPUs that the cluster may use, as ``variable`` names them.
 
-    None: the machine shows no sign of GPUs, so nodes can only pretend to have some."""
+    ``found``: how many the driver reports. None: the machine shows no sign of GPUs, so nodes can
+    only pretend to have some.
+    """
     # AMD's runtime reads NVIDIA's variable too.
     names = (HIP, CUDA) if variable == HIP else (variable,)
     chosen = next((env[name] for name in names if name in env), None)
@@ -32,7 +34,9 @@ def usable_gpus(variable: str, env: Mapping[str, str], found: int) -> list[str] 
 def _parse_gpu_list(value: str) -> list[str]:
     """Drivers ignore a list from its first invalid entry on. Slurm sets NoDevFiles."""
     names = [*(name.strip() for name in value.split(",")), ""]
-    end = next(at for at, name in enumerate(names) if name in ("", "NoDevFiles") or name.startswith("-"))
+    end = next(
+        at for at, name in enumerate(names) if name in ("", "NoDevFiles") or name.startswith("-")
+    )
     return list(dict.fromkeys(names[:end]))
 
 
@@ -47,8 +51,10 @@ def explain_gpu_shortage(usable: list[str] | None, nodes: int, gpus_per_node: in
         return None
     has = f"only {len(usable)} (GPU {', '.join(usable)})" if usable else "none"
     return (
-        f"gpus-per-node: the local nodes need {nodes} x {gpus_per_node} GPUs, but KeepStep may use {has} on this machine, and nodes "
-        f"cannot share one. Choose a lower `--nodes` or `--gpus-per-node`, or make more GPUs visible with {CUDA} or {HIP}"
+        f"gpus-per-node: the local nodes need {nodes} x {gpus_per_node} GPUs, "
+        f"but KeepStep may use {has} on this machine, and nodes cannot share one. "
+        f"Choose a lower `--nodes` or `--gpus-per-node`, or make more GPUs visible with {CUDA} or "
+        f"{HIP}"
     )
 
 

@@ -1,6 +1,7 @@
 """Runs one node of a Ray cluster of several machines, in the foreground.
 
-Its processes end with this one. So whatever supervises this process, such as systemd or Slurm, controls the whole node.
+Its processes end with this one. So whatever supervises this process, such as systemd or Slurm,
+controls the whole node.
 """
 
 from __future__ import annotations
@@ -20,7 +21,12 @@ from typing import Any
 
 from orchestrator.adapters.ray import tls
 from orchestrator.adapters.ray.cluster import capacity, node_processes
-from orchestrator.adapters.ray.cluster.node_drain import NodeDrain, park_snapshots, read_drain_seconds, unpark_snapshots
+from orchestrator.adapters.ray.cluster.node_drain import (
+    NodeDrain,
+    park_snapshots,
+    read_drain_seconds,
+    unpark_snapshots,
+)
 from orchestrator.adapters.ray.cluster.session_folder import SessionFolder
 from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.adapters.ray.session import ray_environment
@@ -39,10 +45,13 @@ SESSIONS = "session_2*"  # Ray's folders, one for each start
 
 @dataclass(frozen=True)
 class MachineOptions:
-    """What this machine offers, and how others reach it. None: all that this process may use, but only 80 % of that memory.
+    """What this machine offers, and how others reach it.
+
+    None: all that this process may use, but only 80 % of that memory.
 
     ``name``: of its node; None: the host's name. Raises SettingsError if it is invalid.
-    ``temp_dir``: folder for Ray's files; None: a new one, removed at the end."""
+    ``temp_dir``: folder for Ray's files; None: a new one, removed at the end.
+    """
 
     address: str | None = None
     cpus: int | None = None
@@ -75,20 +84,28 @@ def run_ray_node(
     head: str | None = None,
     port: int = 0,
 ) -> None:
-    """Run a node until ``stop`` is set, then drain it. ``say`` prints a line. Calls ``ready`` with the cluster's address when it runs.
+    """Run a node until ``stop`` is set, then drain it.
 
-    ``head``: host:port of the cluster to join; None: this node is the head of a new one, at ``port``. Raises Unavailable if the cluster
-    cannot be reached, or if one of the node's processes ends.
+    ``say`` prints a line. Calls ``ready`` with the cluster's address when it runs.
+
+    ``head``: host:port of the cluster to join; None: this node is the head of a new one, at
+    ``port``. Raises Unavailable if the cluster cannot be reached, or if one of the node's processes
+    ends.
     """
     drain_s = read_drain_seconds()
     if head is not None:
         check_reachable(head)
-    for name, value in (ray_environment(None) | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}).items():
+    for name, value in (
+        ray_environment(None)
+        | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}
+    ).items():
         os.environ.setdefault(name, value)  # before Ray is imported
     parking = SnapshotParking(machine.name or capacity.machine_name(), SHM, cache_root())
     ended = []
     with _folder(machine.temp_dir) as temp_dir:
-        tls.prepare_process(head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem"))
+        tls.prepare_process(
+            head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem")
+        )
         with nullcontext() if machine.cpus == 0 else unpark_snapshots(parking, say):
             node = _start(machine, str(temp_dir), head, port)
         try:
@@ -105,7 +122,9 @@ def run_ray_node(
             node.kill_all_processes(check_alive=False, allow_graceful=True)
     if not ended:
         if machine.cpus != 0:
-            park_snapshots(parking, drain.saved, lambda: time.monotonic() < drain.deadline + PARKING_S, say)
+            park_snapshots(
+                parking, drain.saved, lambda: time.monotonic() < drain.deadline + PARKING_S, say
+            )
         return
     # A reboot may come while this node waits for its head, and then no drain runs.
     if head is not None and _is_away(head):
@@ -127,7 +146,10 @@ def _is_away(head: str) -> bool:
 def _read_offer(machine: MachineOptions, node: Any) -> OfferedResources:
     found = node.get_resource_and_label_spec()
     return OfferedResources(
-        machine.name or capacity.machine_name(), int(found.num_cpus), int(found.num_gpus), round(found.memory / 2**30, 1)
+        machine.name or capacity.machine_name(),
+        int(found.num_cpus),
+        int(found.num_gpus),
+        round(found.memory / 2**30, 1),
     )
 
 
@@ -136,7 +158,9 @@ def _start(machine: MachineOptions, temp_dir: str, head: str | None, port: int) 
 
     node_processes.prepare_raylets()
     address = machine.address or services.get_node_ip_address(head)
-    memory = capacity.usable_memory() * 0.8 if machine.memory_gb is None else machine.memory_gb * 2**30
+    memory = (
+        capacity.usable_memory() * 0.8 if machine.memory_gb is None else machine.memory_gb * 2**30
+    )
     place = {"gcs_server_port": port} if head is None else {"gcs_address": head}
     try:
         return node_processes.start_ray_node(
@@ -161,11 +185,16 @@ def _start(machine: MachineOptions, temp_dir: str, head: str | None, port: int) 
 
 @contextmanager
 def _folder(chosen: Path | None) -> Iterator[Path]:
-    """Yield the folder for Ray's files. Ray makes it writable for all users, but they cannot enter its parent.
+    """Yield the folder for Ray's files.
 
-    Of earlier starts in a ``chosen`` folder, only the logs of the last one stay. Raises Unavailable if the folder cannot be used."""
+    Ray makes it writable for all users, but they cannot enter its parent. Of earlier starts in a
+    ``chosen`` folder, only the logs of the last one stay. Raises Unavailable if the folder cannot
+    be used.
+    """
     if chosen is None:
-        with tempfile.TemporaryDirectory(prefix="keepstep-", dir="/tmp", ignore_cleanup_errors=True) as parent:
+        with tempfile.TemporaryDirectory(
+            prefix="keepstep-", dir="/tmp", ignore_cleanup_errors=True
+        ) as parent:
             yield Path(parent) / "ray"
         return
     try:

@@ -1,7 +1,9 @@
-"""What a node's main process does after SIGTERM: it announces its shutdown, and waits until no job needs the node.
+"""What a node's main process does after SIGTERM: it announces its shutdown, and waits until no job
+needs the node.
 
-The coordinators do the rest: see ``workers.policy.recovery.node_shutdowns``. A job needs a node while it has a reservation or a copy holder
-there, and has not confirmed its end. All jobs need the head.
+The coordinators do the rest: see ``workers.policy.recovery.node_shutdowns``. A job needs a node
+while it has a reservation or a copy holder there, and has not confirmed its end. All jobs need the
+head.
 """
 
 from __future__ import annotations
@@ -49,7 +51,9 @@ def read_drain_seconds() -> float:
     except ValueError:
         seconds = math.nan
     if not 0 <= seconds < math.inf:
-        raise SettingsError(f"{DRAIN_SECONDS}: {text!r} must be a number of seconds, such as {DEFAULT_S:g}")
+        raise SettingsError(
+            f"{DRAIN_SECONDS}: {text!r} must be a number of seconds, such as {DEFAULT_S:g}"
+        )
     return seconds
 
 
@@ -58,8 +62,15 @@ def name_jobs(group_keys: Iterable[str]) -> str:
     return format_names(jobs)
 
 
-def park_snapshots(parking: SnapshotParking, saved: set[str], may_go_on: Callable[[], bool], say: Callable[[str], None]) -> None:
-    """Copy the unsaved snapshots of a node that has stopped to its disk, as long as ``may_go_on`` allows."""
+def park_snapshots(
+    parking: SnapshotParking,
+    saved: set[str],
+    may_go_on: Callable[[], bool],
+    say: Callable[[str], None],
+) -> None:
+    """Copy the unsaved snapshots of a node that has stopped to its disk, as long as ``may_go_on``
+    allows.
+    """
     checked_at = time.monotonic()
 
     def check_time() -> None:
@@ -76,43 +87,64 @@ def park_snapshots(parking: SnapshotParking, saved: set[str], may_go_on: Callabl
             time.sleep(POLL_S)
         job = name_jobs([folder.key])
         if any(map(_has_worker, pids)):
-            say(f"the snapshots of {job} are not copied, because another worker of this machine uses them")
+            say(
+                f"the snapshots of {job} are not copied, because another worker of this machine "
+                "uses them"
+            )
             continue
         say(f"copying the snapshots of {job} to this node's disk, because storage may lack them")
         try:
             parking.park(folder, check_time)
         except OSError as error:
-            say(f"warning: the snapshots of {job} were not copied: {error}. If this machine reboots now, the job may repeat steps")
+            say(
+                f"warning: the snapshots of {job} were not copied: {error}. "
+                "If this machine reboots now, the job may repeat steps"
+            )
 
 
 def _has_worker(pid: int) -> bool:
-    """Return whether a job's process belongs to a node that still runs. Its mark proves nothing: it may be a leftover, or forged."""
+    """Return whether a job's process belongs to a node that still runs.
+
+    Its mark proves nothing: it may be a leftover, or forged.
+    """
     with suppress(psutil.Error, ValueError, OverflowError):
         agent = psutil.Process(int(read_variable(pid, AGENT_MARK) or ""))
         # The raylet is not an ancestor once the worker template has died.
         named = read_variable(agent.pid, RAYLET_PID)
         candidates = [psutil.Process(int(named))] if named else agent.parents()
-        return any(one.name() == "raylet" and one.uids().real == os.getuid() and is_running(one) for one in candidates)
+        return any(
+            one.name() == "raylet" and one.uids().real == os.getuid() and is_running(one)
+            for one in candidates
+        )
     return False
 
 
 @contextmanager
 def unpark_snapshots(parking: SnapshotParking, say: Callable[[str], None]) -> Iterator[None]:
-    """Bring parked snapshots back for a start. If that fails, they also stay on disk, because nothing would park them again."""
+    """Bring parked snapshots back for a start.
+
+    If that fails, they also stay on disk, because nothing would park them again.
+    """
     returned = []
     for folder in parking.list_parked():
         try:
             parking.put_back(folder)
             returned.append(folder)
         except OSError as error:
-            say(f"warning: {name_jobs([folder.key])} may repeat steps, because {folder.path} cannot be moved to shared memory: {error}")
+            say(
+                f"warning: {name_jobs([folder.key])} may repeat steps, "
+                f"because {folder.path} cannot be moved to shared memory: {error}"
+            )
     yield
     for folder in returned:
         shutil.rmtree(folder.path, ignore_errors=True)
 
 
 class NodeDrain:
-    """``node``: a running ``ray._private.node.Node``. ``say`` prints a line. ``saved``: the groups whose state is known to be safe."""
+    """``node``: a running ``ray._private.node.Node``.
+
+    ``say`` prints a line. ``saved``: the groups whose state is known to be safe.
+    """
 
     def __init__(self, node: Any, limit_s: float, say: Callable[[str], None]) -> None:
         self.saved: set[str] = set()
@@ -130,7 +162,11 @@ class NodeDrain:
         problem = None
         try:
             while problem is None and not self._is_over.wait(POLL_S):
-                problem = f"the drain failed: {watch.exception()!r}" if watch.done() else self._find_obstacle()
+                problem = (
+                    f"the drain failed: {watch.exception()!r}"
+                    if watch.done()
+                    else self._find_obstacle()
+                )
         finally:
             self._is_over.set()
             self._warn_if_needed(problem or "it was interrupted")
@@ -140,16 +176,24 @@ class NodeDrain:
             self._say(f"warning: this node stops without a drain, because {problem}")
         elif self._awaited:
             jobs = name_jobs(self._awaited)
-            self._say(f"warning: {jobs} may repeat steps. This node stops with no proof that the state is safe, because {problem}")
+            self._say(
+                f"warning: {jobs} may repeat steps. "
+                f"This node stops with no proof that the state is safe, because {problem}"
+            )
 
     def _find_obstacle(self) -> str | None:
         now = time.monotonic()
         if now >= self.deadline:
-            return f"its {self._limit_s:g} s are over. Raise {DRAIN_SECONDS}, and your supervisor's timeout with it"
+            return (
+                f"its {self._limit_s:g} s are over. "
+                f"Raise {DRAIN_SECONDS}, and your supervisor's timeout with it"
+            )
         if self._node.dead_processes():
             return "Ray has ended here. Send SIGTERM only to the main process"
         silent_s = now - self._heard_at
-        if silent_s > SILENT_S or (silent_s > TIMEOUT_S and ExistingCluster(self._node.gcs_address).gone()):
+        if silent_s > SILENT_S or (
+            silent_s > TIMEOUT_S and ExistingCluster(self._node.gcs_address).gone()
+        ):
             return "the cluster's head does not answer"
         return None
 
@@ -173,17 +217,26 @@ class NodeDrain:
             self._await(groups - ends.keys())
             if self._awaited:
                 needed_at = self._heard_at
-            elif not (groups or (self._node.head and reservations.has_seen_any)) or self._heard_at - needed_at > CLEANUP_S:
+            elif (
+                not (groups or (self._node.head and reservations.has_seen_any))
+                or self._heard_at - needed_at > CLEANUP_S
+            ):
                 self._is_over.set()
 
     def _await(self, groups: set[str]) -> None:
         if groups and not self._awaited:
-            self._say(f"draining: waiting up to {self._limit_s:g} s for {name_jobs(groups)} to save or move. Ctrl-C stops at once")
+            self._say(
+                f"draining: waiting up to {self._limit_s:g} s for {name_jobs(groups)} to save or "
+                "move. Ctrl-C stops at once"
+            )
         self._awaited = groups
 
 
 class _ReservationCache:
-    """The reservations on a node, or all for the head. Ray can only list those of the whole cluster, so we do that seldom."""
+    """The reservations on a node, or all for the head.
+
+    Ray can only list those of the whole cluster, so we do that seldom.
+    """
 
     def __init__(self, node: Any) -> None:
         from ray._private.state import GlobalState
@@ -192,7 +245,9 @@ class _ReservationCache:
         self.has_seen_any = False
         self._node = node
         self._state = GlobalState()
-        options = GcsClientOptions.create(node.gcs_address, None, allow_cluster_id_nil=True, fetch_cluster_id_if_nil=False)
+        options = GcsClientOptions.create(
+            node.gcs_address, None, allow_cluster_id_nil=True, fetch_cluster_id_if_nil=False
+        )
         self._state._initialize_global_state(options)
         self._groups: dict[str, str] = {}  # by the id of the placement group
         self._holders: dict[str, str] | None = None  # groups, by the id of the actor
@@ -203,16 +258,42 @@ class _ReservationCache:
         if self._node.head or not self.has_seen_any:
             table = self._state.placement_group_table()
         else:
-            table = {known: self._state.placement_group_table(PlacementGroupID.from_hex(known)) for known in self._groups}
-        names = {known: _RESERVATION.fullmatch(row["name"]) for known, row in table.items() if row and row["state"] != "REMOVED"}
-        self._groups = {known: name[1] for known, name in names.items() if name and (self._node.head or name[2] == self._node.node_id)}
+            table = {
+                known: self._state.placement_group_table(PlacementGroupID.from_hex(known))
+                for known in self._groups
+            }
+        names = {
+            known: _RESERVATION.fullmatch(row["name"])
+            for known, row in table.items()
+            if row and row["state"] != "REMOVED"
+        }
+        self._groups = {
+            known: name[1]
+            for known, name in names.items()
+            if name and (self._node.head or name[2] == self._node.node_id)
+        }
         self.has_seen_any |= bool(self._groups)
         return set(self._groups.values()) | (set() if self._node.head else self._list_copies())
 
     def _list_copies(self) -> set[str]:
-        """Return the groups that have only an agent here. Their coordinators end it at once, unless it has their last good state."""
+        """Return the groups that have only an agent here.
+
+        Their coordinators end it at once, unless it has their last good state.
+        """
         if self._holders is None:
             rows = self._state.actor_table(None, actor_state_name="ALIVE").values()
-            names = {row["ActorID"]: _AGENT.fullmatch(row["Name"]) for row in rows if row["Address"]["NodeID"] == self._node.node_id}
-            self._holders = {actor: name[1] for actor, name in names.items() if name and name[1] not in self._groups.values()}
-        return {key for actor, key in self._holders.items() if self._state.actor_table(actor).get("State") == "ALIVE"}
+            names = {
+                row["ActorID"]: _AGENT.fullmatch(row["Name"])
+                for row in rows
+                if row["Address"]["NodeID"] == self._node.node_id
+            }
+            self._holders = {
+                actor: name[1]
+                for actor, name in names.items()
+                if name and name[1] not in self._groups.values()
+            }
+        return {
+            key
+            for actor, key in self._holders.items()
+            if self._state.actor_table(actor).get("State") == "ALIVE"
+        }

@@ -28,16 +28,22 @@ HELPERS = {
 
 
 def start_ray_node(outlives_us: bool, **parameters: Any) -> Any:
-    """Start a node and return it as a ``ray._private.node.Node``. Without ``gcs_address``, it is the head of a new cluster.
+    """Start a node and return it as a ``ray._private.node.Node``.
 
-    ``outlives_us``: whether its processes survive this one. ``parameters``: of RayParams. Raises RuntimeError if the raylet exits.
+    Without ``gcs_address``, it is the head of a new cluster.
+
+    ``outlives_us``: whether its processes survive this one. ``parameters``: of RayParams. Raises
+    RuntimeError if the raylet exits.
     """
     from ray._private.node import Node
     from ray._private.parameter import RayParams
 
     class Bare(Node):  # type: ignore[misc]
         def start_api_server(self, **_: Any) -> None:
-            """Do nothing. Ray would start this unused server, and wait for it, even without the dashboard."""
+            """Do nothing.
+
+            Ray would start this unused server, and wait for it, even without the dashboard.
+            """
 
         def check_version_info(self) -> None:
             if not outlives_us:
@@ -45,9 +51,14 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Any:
             super().check_version_info()
 
         def start_ray_processes(self) -> None:
-            """Start the processes and wait for the raylet. Ray itself waits 30 s, too short for a slow one and too long for a dead one."""
+            """Start the processes and wait for the raylet.
+
+            Ray itself waits 30 s, too short for a slow one and too long for a dead one.
+            """
             if self.head and outlives_us:
-                self.get_gcs_client().internal_kv_put(VERSIONS_KEY, json.dumps(local_versions()).encode(), True, NAMESPACE)
+                self.get_gcs_client().internal_kv_put(
+                    VERSIONS_KEY, json.dumps(local_versions()).encode(), True, NAMESPACE
+                )
             super().start_ray_processes()
             _wait_for_raylet(self)
 
@@ -60,7 +71,12 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Any:
         worker_path=worker_template.__file__,
         **parameters,
     )
-    return Bare(all_parameters, head="gcs_address" not in parameters, shutdown_at_exit=False, spawn_reaper=not outlives_us)
+    return Bare(
+        all_parameters,
+        head="gcs_address" not in parameters,
+        shutdown_at_exit=False,
+        spawn_reaper=not outlives_us,
+    )
 
 
 def _compare_versions(node: Any) -> None:
@@ -81,13 +97,18 @@ def _wait_for_raylet(node: Any) -> None:
         with suppress(RuntimeError):  # not yet
             services.get_node(node.gcs_address, node.node_id)
             return
-    raise RuntimeError(f"the raylet of node {node.node_id} ended with exit code {raylet.process.returncode}")
+    raise RuntimeError(
+        f"the raylet of node {node.node_id} ended with exit code {raylet.process.returncode}"
+    )
 
 
 def prepare_raylets(variables: Mapping[str, Mapping[str, str]] | None = None) -> None:
-    """Make this process start raylets without the helpers that ``HELPERS`` replaces. Call this once, before ``start_ray_node``.
+    """Make this process start raylets without the helpers that ``HELPERS`` replaces.
 
-    ``variables``: by node name, additions to the environment of its raylet and workers."""
+    Call this once, before ``start_ray_node``.
+
+    ``variables``: by node name, additions to the environment of its raylet and workers.
+    """
     from ray._private import services
 
     start_process = services.start_ray_process
@@ -95,10 +116,20 @@ def prepare_raylets(variables: Mapping[str, Mapping[str, str]] | None = None) ->
     def start_bare(command: list[str], process_type: str, *rest: Any, **options: Any) -> Any:
         if process_type == "raylet":
             names = [word.partition("=")[0] for word in command]
-            command = [f"{name}={HELPERS[name]}" if name in HELPERS else word for name, word in zip(names, command, strict=True)]
+            command = [
+                f"{name}={HELPERS[name]}" if name in HELPERS else word
+                for name, word in zip(names, command, strict=True)
+            ]
             command.append("--dashboard_agent_listen_port=-1")
-            node = command[names.index("--node-name")].partition("=")[2] if "--node-name" in names else ""
-            options["env_updates"] = {**(options.get("env_updates") or {}), **(variables or {}).get(node, {})}
+            node = (
+                command[names.index("--node-name")].partition("=")[2]
+                if "--node-name" in names
+                else ""
+            )
+            options["env_updates"] = {
+                **(options.get("env_updates") or {}),
+                **(variables or {}).get(node, {}),
+            }
         return start_process(command, process_type, *rest, **options)
 
     services.start_ray_process = start_bare

@@ -1,7 +1,8 @@
-"""Keeps Ray's folder usable and small. The embedded cluster runs this as a program, because it outlives the server.
+"""Keeps Ray's folder usable and small.
 
-Without its socket, a raylet stays in the cluster but can start no worker. A removed socket still works through an open descriptor, so
-we put a link to ours in its place.
+The embedded cluster runs this as a program, because it outlives the server. Without its socket, a
+raylet stays in the cluster but can start no worker. A removed socket still works through an open
+descriptor, so we put a link to ours in its place.
 """
 
 from __future__ import annotations
@@ -27,12 +28,21 @@ TRIM_INTERVAL_S = 60.0
 MAX_LOG_BYTES = 16 << 20
 MAX_DEAD_FILES = 400
 MAX_DEAD_BYTES = 64 << 20
-_WORKER_LOG = re.compile(r"(?:worker-|python-core-|event_).*[-_](\d+)(?:\.\d+)?\.(?:log|out|err)(?:\.\d+)?")
+_WORKER_LOG = re.compile(
+    r"(?:worker-|python-core-|event_).*[-_](\d+)(?:\.\d+)?\.(?:log|out|err)(?:\.\d+)?"
+)
 
 
 def logs_to_remove(sizes: Mapping[Path, int], living: Collection[int]) -> list[Path]:
-    """Return the logs of dead workers that exceed the limits. ``sizes``: bytes, the newest file first. ``living``: pids."""
-    dead = [path for path in sizes if (name := _WORKER_LOG.fullmatch(path.name)) and int(name[1]) not in living]
+    """Return the logs of dead workers that exceed the limits.
+
+    ``sizes``: bytes, the newest file first. ``living``: pids.
+    """
+    dead = [
+        path
+        for path in sizes
+        if (name := _WORKER_LOG.fullmatch(path.name)) and int(name[1]) not in living
+    ]
     total = 0
     for count, path in enumerate(dead):
         total += sizes[path]
@@ -49,7 +59,10 @@ def empty_if_large(log: Path) -> None:
 
 
 class SessionFolder:
-    """``private``: the folder above Ray's, which only we can enter. ``session``: Ray's folder for this start."""
+    """``private``: the folder above Ray's, which only we can enter.
+
+    ``session``: Ray's folder for this start.
+    """
 
     def __init__(self, private: Path, session: Path) -> None:
         self._private = private
@@ -69,7 +82,11 @@ class SessionFolder:
                 self.trim_logs()
 
     def _claim(self) -> None:
-        """After a cleaning, another user can take the folder's name, and plant sockets and links there. Raises OSError."""
+        """After a cleaning, another user can take the folder's name, and plant sockets and links
+        there.
+
+        Raises OSError.
+        """
         if os.geteuid() == 0:
             claim_folder(self._private, 0, os.getegid())
         make_private(self._private)
@@ -83,8 +100,13 @@ class SessionFolder:
         for path in (*self._session.glob("sockets/*"), *self._private.glob("*.pem")):
             if not path.is_symlink():
                 self._keep_open(path)
-        targets = {path: Path(f"/proc/{os.getpid()}/fd/{descriptor}") for path, descriptor in self._files.items()}
-        for path, target in (targets | {self._session.with_name("session_latest"): self._session}).items():
+        targets = {
+            path: Path(f"/proc/{os.getpid()}/fd/{descriptor}")
+            for path, descriptor in self._files.items()
+        }
+        for path, target in (
+            targets | {self._session.with_name("session_latest"): self._session}
+        ).items():
             if not os.path.lexists(path) and not _is_dead_socket(target):
                 path.symlink_to(target)
 
@@ -97,16 +119,25 @@ class SessionFolder:
     def trim_logs(self) -> None:
         """Raises OSError."""
         self._claim()
-        found = {path: path.lstat() for path in (self._session / "logs").rglob("*.*") if not path.is_symlink()}
+        found = {
+            path: path.lstat()
+            for path in (self._session / "logs").rglob("*.*")
+            if not path.is_symlink()
+        }
         newest_first = sorted(found, key=lambda path: -found[path].st_mtime)
-        for path in logs_to_remove({path: found[path].st_size for path in newest_first}, set(psutil.pids())):
+        for path in logs_to_remove(
+            {path: found[path].st_size for path in newest_first}, set(psutil.pids())
+        ):
             path.unlink(missing_ok=True)
         for path in found:
             empty_if_large(path)
 
 
 def _is_dead_socket(path: Path) -> bool:
-    """A node that restarts needs the name of its old socket. A living one refuses our type of socket, so Ray sees no connection."""
+    """A node that restarts needs the name of its old socket.
+
+    A living one refuses our type of socket, so Ray sees no connection.
+    """
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
         return path.is_socket() and probe.connect_ex(str(path)) == errno.ECONNREFUSED
 

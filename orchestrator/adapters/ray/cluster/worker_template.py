@@ -1,10 +1,12 @@
 """The program that a raylet runs for each new Ray worker. It saves that worker a second of imports.
 
-The first such process imports Ray and our actors, and stays as the node's template. Each later one lets the template fork, and exits.
-The fork becomes the worker: Ray knows it by the id in its arguments.
+The first such process imports Ray and our actors, and stays as the node's template. Each later one
+lets the template fork, and exits. The fork becomes the worker: Ray knows it by the id in its
+arguments.
 
 - A template never connects to Ray and never sees a job, so nothing of one job can reach the next.
-- It forks only for a process with its own user and environment, and only while its modules are unchanged.
+- It forks only for a process with its own user and environment, and only while its modules are
+  unchanged.
 - No worker depends on it. Without a template, a worker imports everything itself.
 
 Each import at the top of this file delays every worker.
@@ -30,7 +32,9 @@ ModuleStamp = tuple[int, int, int] | None  # of a file; None if it is missing
 
 
 def main() -> None:
-    sys.path[:] = [folder for folder in sys.path if folder != os.path.dirname(os.path.realpath(__file__))]
+    sys.path[:] = [
+        folder for folder in sys.path if folder != os.path.dirname(os.path.realpath(__file__))
+    ]
     node = next(word for word in sys.argv if word.startswith("--node-id=")).partition("=")[2]
     become_worker(f"\0keepstep-workers-{node}", PRELOAD)
     import runpy
@@ -39,7 +43,9 @@ def main() -> None:
 
 
 def become_worker(address: str, preload: str) -> None:
-    """Return in exactly one process, which has our ``sys.argv``: a fork of the template at ``address``, or else this one."""
+    """Return in exactly one process, which has our ``sys.argv``: a fork of the template at
+    ``address``, or else this one.
+    """
     for _ in range(2):  # an outdated template gives up its address instead of forking
         listener = _listen(address)
         if listener is not None:
@@ -97,15 +103,22 @@ def _run_template(listener: socket.socket, preload: str) -> None:
     sys.modules[preload].renew()
 
 
-def _serve(listener: socket.socket, environment: set[str], stamps: dict[str, ModuleStamp]) -> list[str]:
+def _serve(
+    listener: socket.socket, environment: set[str], stamps: dict[str, ModuleStamp]
+) -> list[str]:
     """Fork for each request. Returns only in the forks, with their arguments."""
     program_words = len(sys.orig_argv) - len(sys.argv) + 1
     while True:
         with listener.accept()[0] as request:
             try:
                 pid = _find_peer(request)
-                wanted, arguments = _read_words(pid, "environ"), _read_words(pid, "cmdline")[program_words:]
-                if set(wanted) != environment or any(_stamp(path) != stamp for path, stamp in stamps.items()):
+                wanted, arguments = (
+                    _read_words(pid, "environ"),
+                    _read_words(pid, "cmdline")[program_words:],
+                )
+                if set(wanted) != environment or any(
+                    _stamp(path) != stamp for path, stamp in stamps.items()
+                ):
                     listener.close()
                     break
                 if os.fork():
@@ -132,7 +145,9 @@ def _is_accepted(request: socket.socket) -> bool:
 
 def _find_peer(connection: socket.socket) -> int:
     """Return the pid of the other end. Raises PermissionError if it has another user."""
-    pid, uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    pid, uid, _ = struct.unpack(
+        "iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    )
     if uid != os.geteuid():
         raise PermissionError(f"process {pid} belongs to user {uid}")
     return int(pid)
@@ -144,11 +159,18 @@ def _read_words(pid: int | str, name: str) -> list[str]:
 
 
 def _stamp_modules(began_ns: int) -> dict[str, ModuleStamp]:
-    """A file that has changed since the imports began gets None, so the next request finds the template outdated."""
-    paths = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
+    """A file that has changed since the imports began gets None, so the next request finds the
+    template outdated.
+    """
+    paths = (
+        getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())
+    )
     # A folder shows new packages.
     stamps = {path: _stamp(path) for path in (*paths, *sys.path) if path}
-    return {path: None if stamp and began_ns <= stamp[2] <= time.time_ns() else stamp for path, stamp in stamps.items()}
+    return {
+        path: None if stamp and began_ns <= stamp[2] <= time.time_ns() else stamp
+        for path, stamp in stamps.items()
+    }
 
 
 def _stamp(path: str) -> ModuleStamp:

@@ -1,7 +1,7 @@
 """Cleans up after groups on nodes without working agents.
 
-Each node runs one cleanup task at a time, for all waiting groups, oldest first. A task starts a process that imports Ray, so one task per
-group and try would overload a busy node.
+Each node runs one cleanup task at a time, for all waiting groups, oldest first. A task starts a
+process that imports Ray, so one task per group and try would overload a busy node.
 """
 
 from __future__ import annotations
@@ -18,10 +18,15 @@ SurvivingPids = dict[str, list[int]]  # group or cleanup site: pids that survive
 
 
 class CleanupQueue:
-    """The cleanups of one node. ``begin`` starts a task for some groups. ``result`` returns its survivors by group, or None while it runs,
-    and raises if it failed. Not thread-safe."""
+    """The cleanups of one node.
 
-    def __init__(self, begin: Callable[[list[str]], Any], result: Callable[[Any], SurvivingPids | None]) -> None:
+    ``begin`` starts a task for some groups. ``result`` returns its survivors by group, or None
+    while it runs, and raises if it failed. Not thread-safe.
+    """
+
+    def __init__(
+        self, begin: Callable[[list[str]], Any], result: Callable[[Any], SurvivingPids | None]
+    ) -> None:
         self._begin = begin
         self._result = result
         self._waiting: dict[str, None] = {}  # an ordered set
@@ -30,12 +35,19 @@ class CleanupQueue:
         self._finished: dict[str, list[int] | Exception] = {}
 
     def request(self, key: str) -> None:
-        """Queue a group. A result that came after its caller's timeout is kept for the next call, so a slow node makes progress."""
+        """Queue a group.
+
+        A result that came after its caller's timeout is kept for the next call, so a slow node
+        makes progress.
+        """
         if key not in self._finished and (self._task is None or key not in self._task[1]):
             self._waiting.setdefault(key)
 
     def poll(self, key: str) -> list[int] | None:
-        """Return, once, the pids that survived SIGKILL; None: not finished yet. Raises what the task raised."""
+        """Return, once, the pids that survived SIGKILL; None: not finished yet.
+
+        Raises what the task raised.
+        """
         if self._task is not None:
             task, keys = self._task
             try:
@@ -63,16 +75,23 @@ class CleanupQueue:
 class ClusterCleanup:
     """The cleanups of all nodes. ``begin(site, keys)`` and ``result``: see ``CleanupQueue``."""
 
-    def __init__(self, begin: Callable[[str, list[str]], Any], result: Callable[[Any], SurvivingPids | None]) -> None:
+    def __init__(
+        self, begin: Callable[[str, list[str]], Any], result: Callable[[Any], SurvivingPids | None]
+    ) -> None:
         self._begin = begin
         self._result = result
         self._nodes: dict[str, CleanupQueue] = {}
         self._lock = threading.Lock()
 
-    def sweep(self, key: str, sites: Collection[str], limit_s: float) -> tuple[SurvivingPids, list[str]]:
-        """Clean up the group ``<job>.<attempt>`` on these nodes. Return pids that survived SIGKILL, by site, and the late nodes.
+    def sweep(
+        self, key: str, sites: Collection[str], limit_s: float
+    ) -> tuple[SurvivingPids, list[str]]:
+        """Clean up the group ``<job>.<attempt>`` on these nodes.
 
-        Late nodes did not finish within ``limit_s``. Their tasks continue, and the next call for this group waits for the same tasks."""
+        Return pids that survived SIGKILL, by site, and the late nodes. Late nodes did not finish
+        within ``limit_s``. Their tasks continue, and the next call for this group waits for the
+        same tasks.
+        """
         deadline = time.monotonic() + limit_s
         with self._lock:
             for site in sites:

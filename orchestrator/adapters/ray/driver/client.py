@@ -1,6 +1,7 @@
 """The server's side of the driver process: starts it, sends calls, receives results.
 
-Every call returns, raises its own error, or raises Unavailable within its time limit, even if the driver or Ray hangs.
+Every call returns, raises its own error, or raises Unavailable within its time limit, even if the
+driver or Ray hangs.
 """
 
 from __future__ import annotations
@@ -42,8 +43,11 @@ MIN_LIFE_S = 86_400.0  # before it is replaced for its size, which a large clust
 
 @dataclass(frozen=True)
 class ClusterAddress:
-    """Where a driver connects. ``namespace``: Ray's; it separates installations that share a cluster. ``variables``, ``here``: see
-    ClusterProvider. ``warm``: the frameworks that nodes keep warm."""
+    """Where a driver connects.
+
+    ``namespace``: Ray's; it separates installations that share a cluster. ``variables``, ``here``:
+    see ClusterProvider. ``warm``: the frameworks that nodes keep warm.
+    """
 
     address: str
     variables: dict[str, str]
@@ -53,9 +57,18 @@ class ClusterAddress:
 
 
 class DriverClient:
-    """A driver process. Calls ``wake`` when an observed group has news, and ``ended`` when the process exits on its own."""
+    """A driver process.
 
-    def __init__(self, cluster: ClusterAddress, log: Path, wake: Callable[[], None], ended: Callable[[], None]) -> None:
+    Calls ``wake`` when an observed group has news, and ``ended`` when the process exits on its own.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterAddress,
+        log: Path,
+        wake: Callable[[], None],
+        ended: Callable[[], None],
+    ) -> None:
         """Start the process and wait until it is connected. Raises Unavailable."""
         self._wake = wake
         self._ended = ended
@@ -110,7 +123,11 @@ class DriverClient:
         if self._is_too_large() and not self._waiting:
             return "the driver process had grown too large, so a new one replaces it"
         since = self._silent_since
-        return "the driver process was stuck" if since is not None and time.monotonic() - since > STUCK_S else None
+        return (
+            "the driver process was stuck"
+            if since is not None and time.monotonic() - since > STUCK_S
+            else None
+        )
 
     def _is_too_large(self) -> bool:
         if time.monotonic() - self._started_at < MIN_LIFE_S:

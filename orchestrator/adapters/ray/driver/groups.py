@@ -1,10 +1,14 @@
-"""Groups of Ray actors: one coordinator per attempt and one placement group per node, named after job and attempt.
+"""Groups of Ray actors: one coordinator per attempt and one placement group per node, named after
+job and attempt.
 
 - Every call can be repeated.
-- Groups are found only by name, in the Ray namespace of one installation. Several installations can share a cluster.
-- A group counts as absent only if Ray confirms that neither its coordinator nor any of its placement groups exists.
+- Groups are found only by name, in the Ray namespace of one installation. Several installations can
+  share a cluster.
+- A group counts as absent only if Ray confirms that neither its coordinator nor any of its
+  placement groups exists.
 
-Import this module only after ``session.connect``, because Ray reads its settings when it is imported.
+Import this module only after ``session.connect``, because Ray reads its settings when it is
+imported.
 """
 
 from __future__ import annotations
@@ -38,7 +42,12 @@ from workers.contract.names import JOB, agent_name, coordinator_name, group_key
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.actor import Coordinator
-from workers.coordinator.agent_actors import list_reserved_nodes, make_agent, release_node, reserve_node
+from workers.coordinator.agent_actors import (
+    list_reserved_nodes,
+    make_agent,
+    release_node,
+    reserve_node,
+)
 from workers.coordinator.arguments import PickledArgument, split_arguments
 from workers.system.node_tasks import cleanup_site, list_cleanup_sites, make_remote, start_on_node
 from workers.system.processes import clean_up_groups
@@ -67,12 +76,18 @@ _GROUP = re.compile(rf"({JOB})\.(\d+)\.")
 
 
 class RayGroups:
-    """Implements orchestrator.ports.GroupBackend; needs ``session.connect``. Calls ``wake`` when an observed group has news.
+    """Implements orchestrator.ports.GroupBackend; needs ``session.connect``.
 
-    Calls to coordinators name their arguments. Ray cannot load the class of an older one, and then refuses positional ones."""
+    Calls ``wake`` when an observed group has news. Calls to coordinators name their arguments. Ray
+    cannot load the class of an older one, and then refuses positional ones.
+    """
 
-    def __init__(self, wake: Callable[[], None], namespace: str, here: bool, warm: WarmPolicy) -> None:
-        """``here``: the whole cluster runs on this machine, so orphans can be cleaned up without Ray tasks."""
+    def __init__(
+        self, wake: Callable[[], None], namespace: str, here: bool, warm: WarmPolicy
+    ) -> None:
+        """``here``: the whole cluster runs on this machine, so orphans can be cleaned up without
+        Ray tasks.
+        """
         self._wake = wake
         self._warm = warm
         # Their names, and until when these serve.
@@ -80,7 +95,9 @@ class RayGroups:
         self._orphans = OrphanFinder(namespace, here)
         begin, result = (_begin_here, _done_here) if here else (_begin_cleanup, _poll_cleanup)
         # By whether snapshots stay.
-        self._sweeps = {keep: ClusterCleanup(partial(begin, keep), result) for keep in (False, True)}
+        self._sweeps = {
+            keep: ClusterCleanup(partial(begin, keep), result) for keep in (False, True)
+        }
         # Group being removed: its nodes, because its placement groups are removed first.
         self._placed: dict[str, set[str]] = {}
         # Group: the nodes of its copy holders, which have no placement group.
@@ -92,10 +109,14 @@ class RayGroups:
         # Group: pending call for its next news, number of the last news.
         self._awaited: dict[tuple[str, int], tuple[Any, int]] = {}
 
-    def observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
+    def observe(
+        self, keys: Sequence[tuple[str, int]], fence: int | None
+    ) -> dict[tuple[str, int], GroupView]:
         return call_with_timeout(lambda: self._observe(keys, fence), REPORT_S + 3.0)
 
-    def _observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
+    def _observe(
+        self, keys: Sequence[tuple[str, int]], fence: int | None
+    ) -> dict[tuple[str, int], GroupView]:
         # Coordinators that responded last time are called directly, which works even while Ray's
         # control service hangs. All others are looked up with two queries in total, because a busy
         # Ray is too slow for queries per group.
@@ -106,20 +127,28 @@ class RayGroups:
         asked: dict[Any, tuple[str, int]] = {}
         coordinators: dict[tuple[str, int], Any] = {}
         for key in keys:
-            coordinator = answered.get(key) or (_coordinator(group_key(*key)) if key in exists else None)
+            coordinator = answered.get(key) or (
+                _coordinator(group_key(*key)) if key in exists else None
+            )
             if coordinator is not None:
                 asked[coordinator.report.remote(fence=fence)] = key
                 coordinators[key] = coordinator
             else:
                 placed = key in exists and list_reserved_nodes(group_key(*key))
                 views[key] = GroupView(GroupPresence.SILENT if placed else GroupPresence.ABSENT)
-        done, _ = ray.wait(list(asked), num_returns=len(asked), timeout=REPORT_S) if asked else ([], [])
+        done, _ = (
+            ray.wait(list(asked), num_returns=len(asked), timeout=REPORT_S) if asked else ([], [])
+        )
         for ref, key in asked.items():
             views[key] = GroupView(GroupPresence.SILENT)
             if ref in done:
                 with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
                     views[key] = GroupView(GroupPresence.PRESENT, ray.get(ref))
-        self._answered = {key: coordinator for key, coordinator in coordinators.items() if views[key].presence is GroupPresence.PRESENT}
+        self._answered = {
+            key: coordinator
+            for key, coordinator in coordinators.items()
+            if views[key].presence is GroupPresence.PRESENT
+        }
         self._await_news(self._answered)
         return views
 
@@ -140,11 +169,22 @@ class RayGroups:
         self._awaited = awaited
 
     def existing(self, spared: Collection[str] = ()) -> set[tuple[str, int]]:
-        """Return (job id, attempt) of every group that still has anything in Ray or on a node. ``spared``: see Orphans."""
-        return call_with_timeout(lambda: self._existing_in_ray(may_lag=True) | _keys(f"{key}." for key in self._orphans.groups(spared)))
+        """Return (job id, attempt) of every group that still has anything in Ray or on a node.
+
+        ``spared``: see Orphans.
+        """
+        return call_with_timeout(
+            lambda: (
+                self._existing_in_ray(may_lag=True)
+                | _keys(f"{key}." for key in self._orphans.groups(spared))
+            )
+        )
 
     def _existing_in_ray(self, may_lag: bool = False) -> set[tuple[str, int]]:
-        """``may_lag``: new reservations may be missing. Ray lists all that it ever had, which gets too slow for each pass."""
+        """``may_lag``: new reservations may be missing.
+
+        Ray lists all that it ever had, which gets too slow for each pass.
+        """
         found = _keys(ray.util.list_named_actors())
         names, valid_until = self._reservations
         if not may_lag or time.monotonic() >= valid_until:
@@ -157,7 +197,10 @@ class RayGroups:
         if spec.unix_user and not spec.unix_user.optional:
             check_certificates_for_unix_user()
         warm = base_framework(spec.framework) in self._warm.frameworks
-        call_with_timeout(lambda: self._create(replace(spec, warm=warm), secrets, fence), 10.0 + NODE_S * len(spec.nodes))
+        call_with_timeout(
+            lambda: self._create(replace(spec, warm=warm), secrets, fence),
+            10.0 + NODE_S * len(spec.nodes),
+        )
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         if _coordinator(spec.key) is not None:  # it may have released some of these nodes by now
@@ -184,7 +227,9 @@ class RayGroups:
             coordinator = _coordinator(spec.key)
             if coordinator is not None:
                 with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
-                    call = coordinator.revise.remote(revision=spec.revision, restart=spec.restart, secrets=secrets, fence=fence)
+                    call = coordinator.revise.remote(
+                        revision=spec.revision, restart=spec.restart, secrets=secrets, fence=fence
+                    )
                     ray.get(call, timeout=REPORT_S)
 
         call_with_timeout(ask, REPORT_S + 2.0)
@@ -203,15 +248,31 @@ class RayGroups:
 
         call_with_timeout(ask, 10.0)
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
+    def end(
+        self,
+        job_id: str,
+        attempt: int,
+        grace_s: float,
+        save: bool,
+        fence: int,
+        will_resume: bool = False,
+    ) -> None:
         def ask() -> None:
             coordinator = _coordinator(group_key(job_id, attempt))
             if coordinator is not None:
                 with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
                     try:
-                        ray.get(coordinator.end.remote(grace_s=grace_s, save=save, fence=fence, will_resume=will_resume), timeout=REPORT_S)
+                        ray.get(
+                            coordinator.end.remote(
+                                grace_s=grace_s, save=save, fence=fence, will_resume=will_resume
+                            ),
+                            timeout=REPORT_S,
+                        )
                     except TypeError:  # a coordinator of 0.2
-                        ray.get(coordinator.end.remote(grace_s=grace_s, save=save, fence=fence), timeout=REPORT_S)
+                        ray.get(
+                            coordinator.end.remote(grace_s=grace_s, save=save, fence=fence),
+                            timeout=REPORT_S,
+                        )
 
         call_with_timeout(ask, REPORT_S + 2.0)
 
@@ -243,7 +304,10 @@ class RayGroups:
                 pass
             except ray.exceptions.RayError as error:
                 raise Unavailable(f"the command's node did not respond: {error}") from error
-            raise ValueError("the command was ended, because the job has stopped or left its node; `keepstep get` shows the job's state")
+            raise ValueError(
+                "the command was ended, because the job has stopped or left its node; "
+                "`keepstep get` shows the job's state"
+            )
 
         return call_with_timeout(ask, EXEC_S + 2.0)
 
@@ -253,7 +317,9 @@ class RayGroups:
         def ask() -> Any:
             coordinator = _coordinator(group_key(job_id, attempt))
             if coordinator is None:
-                raise ValueError("the job has no running processes at the moment; try again when it trains")
+                raise ValueError(
+                    "the job has no running processes at the moment; try again when it trains"
+                )
             if not hasattr(coordinator, method):
                 raise ValueError("the job still runs an older KeepStep, which cannot do this")
             try:
@@ -266,7 +332,9 @@ class RayGroups:
         return call_with_timeout(ask, DRILL_S + 2.0)
 
     def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
-        return call_with_timeout(lambda: self._remove(group_key(job_id, attempt), fence, keep_snapshots), CLOSE_S + 25.0)
+        return call_with_timeout(
+            lambda: self._remove(group_key(job_id, attempt), fence, keep_snapshots), CLOSE_S + 25.0
+        )
 
     def _remove(self, key: str, fence: int, keep_snapshots: bool) -> bool:
         coordinator = _coordinator(key)
@@ -278,7 +346,10 @@ class RayGroups:
         if coordinator is not None and _has_started(coordinator):
             with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
                 try:
-                    clean = ray.get(coordinator.close.remote(fence=fence, keep_snapshots=keep_snapshots), timeout=CLOSE_S)
+                    clean = ray.get(
+                        coordinator.close.remote(fence=fence, keep_snapshots=keep_snapshots),
+                        timeout=CLOSE_S,
+                    )
                 except TypeError:  # a coordinator of 0.2
                     clean = ray.get(coordinator.close.remote(fence=fence), timeout=CLOSE_S)
         if coordinator is not None:
@@ -300,17 +371,29 @@ class RayGroups:
         return False
 
     def _sweep(self, key: str, nodes: set[str], keep_snapshots: bool) -> None:
-        """End a group's processes and free its shared memory without agents. Covers all living nodes if the group's nodes are unknown.
+        """End a group's processes and free its shared memory without agents.
 
-        A process that survives SIGKILL hangs in the kernel, in a driver or file system. It executes no more code, so the job can continue.
-        A later search for orphans removes what it leaves behind.
+        Covers all living nodes if the group's nodes are unknown. A process that survives SIGKILL
+        hangs in the kernel, in a driver or file system. It executes no more code, so the job can
+        continue. A later search for orphans removes what it leaves behind.
         """
         living = {node["NodeID"]: cleanup_site(node) for node in ray.nodes() if node["Alive"]}
-        swept = (nodes & living.keys() or set(living)) | (self._holding.get(key, set()) & living.keys())
-        left, late = self._sweeps[keep_snapshots].sweep(key, {living[node] for node in swept}, SWEEP_S)
-        killed = [f"processes {pids} on node {site} hang in the kernel after SIGKILL" for site, pids in left.items()]
-        unknown = [f"node {site} did not end the group's processes within {SWEEP_S:g} s" for site in late]
-        waited_s = time.monotonic() - self._killed.setdefault(key, time.monotonic()) if killed else 0.0
+        swept = (nodes & living.keys() or set(living)) | (
+            self._holding.get(key, set()) & living.keys()
+        )
+        left, late = self._sweeps[keep_snapshots].sweep(
+            key, {living[node] for node in swept}, SWEEP_S
+        )
+        killed = [
+            f"processes {pids} on node {site} hang in the kernel after SIGKILL"
+            for site, pids in left.items()
+        ]
+        unknown = [
+            f"node {site} did not end the group's processes within {SWEEP_S:g} s" for site in late
+        ]
+        waited_s = (
+            time.monotonic() - self._killed.setdefault(key, time.monotonic()) if killed else 0.0
+        )
         if unknown or (killed and waited_s < KERNEL_S):
             raise Unavailable("; ".join(killed + unknown))
         if killed:
@@ -330,17 +413,27 @@ def _coordinator(key: str) -> Any | None:
 def _agents(key: str, except_on: Sequence[NodePlace] = ()) -> list[Any]:
     """Return the living agents of the group."""
     skipped = {agent_name(key, place.index) for place in except_on}
-    found = [_actor(name) for name in ray.util.list_named_actors() if name.startswith(f"{key}.agent.") and name not in skipped]
+    found = [
+        _actor(name)
+        for name in ray.util.list_named_actors()
+        if name.startswith(f"{key}.agent.") and name not in skipped
+    ]
     return [actor for actor in found if actor is not None]
 
 
 def _find_copy_holders(key: str, reservations: Sequence[NodePlace]) -> set[str]:
     """Return the ids of the nodes where a group has an agent without a reservation."""
-    return {actors(agent._actor_id.hex()).get("Address", {}).get("NodeID", "") for agent in _agents(key, except_on=reservations)}
+    return {
+        actors(agent._actor_id.hex()).get("Address", {}).get("NodeID", "")
+        for agent in _agents(key, except_on=reservations)
+    }
 
 
 def _is_ours(placement_group: str) -> bool:
-    """Return whether a placement group belongs to this installation. Ray lists those of all namespaces."""
+    """Return whether a placement group belongs to this installation.
+
+    Ray lists those of all namespaces.
+    """
     with contextlib.suppress(ValueError):
         return ray.util.get_placement_group(placement_group) is not None
     return False
@@ -365,7 +458,11 @@ def _begin_cleanup(keep_snapshots: bool, site: str, keys: list[str]) -> Any:
 def _poll_cleanup(task: Any) -> dict[str, list[int]] | None:
     try:
         return ray.get(task) if ray.wait([task], timeout=0)[0] else None
-    except (ray.exceptions.TaskUnschedulableError, ray.exceptions.NodeDiedError, ray.exceptions.WorkerCrashedError):
+    except (
+        ray.exceptions.TaskUnschedulableError,
+        ray.exceptions.NodeDiedError,
+        ray.exceptions.WorkerCrashedError,
+    ):
         raise Unavailable("a node stopped while KeepStep cleaned up there") from None
 
 
@@ -385,7 +482,10 @@ def _keys(names: Iterable[str]) -> set[tuple[str, int]]:
 
 
 def _has_started(actor: Any) -> bool:
-    """Return whether the actor's process accepts calls. Waiting for one that still starts would delay its removal."""
+    """Return whether the actor's process accepts calls.
+
+    Waiting for one that still starts would delay its removal.
+    """
     return bool(actors(actor._actor_id.hex()).get("State") == "ALIVE")
 
 

@@ -1,9 +1,12 @@
-"""Keeps one unused Ray worker on every node, so that the next agent or coordinator need not wait for a new interpreter. Runs in the driver.
+"""Keeps one unused Ray worker on every node, so that the next agent or coordinator need not wait
+for a new interpreter.
 
-Ray gives an actor only a worker that has never run anything, and its Python API cannot start one ahead. So we call the raylet ourselves.
-If that fails, actors only start more slowly.
+Runs in the driver. Ray gives an actor only a worker that has never run anything, and its Python API
+cannot start one ahead. So we call the raylet ourselves. If that fails, actors only start more
+slowly.
 
-A check wakes every worker of every node. So we check often only after something has happened that may take a worker.
+A check wakes every worker of every node. So we check often only after something has happened that
+may take a worker.
 """
 
 from __future__ import annotations
@@ -29,14 +32,22 @@ ADDING_CHECK_S = 0.5
 
 
 class RefillState(NamedTuple):
-    """``due_at``: when a node gets its next worker; None while it has one. ``used``: the pids of its workers that have run something."""
+    """``due_at``: when a node gets its next worker; None while it has one.
+
+    ``used``: the pids of its workers that have run something.
+    """
 
     due_at: float | None = None
     used: frozenset[int] = frozenset()
 
 
-def decide_refill(before: RefillState, idle: int, used: frozenset[int], has_job: bool, now: float) -> tuple[bool, RefillState]:
-    """Return whether to start a worker on a node with ``idle`` unused ones, and what to remember. PURE."""
+def decide_refill(
+    before: RefillState, idle: int, used: frozenset[int], has_job: bool, now: float
+) -> tuple[bool, RefillState]:
+    """Return whether to start a worker on a node with ``idle`` unused ones, and what to remember.
+
+    PURE.
+    """
     if idle:
         return False, RefillState(None, used)
     due_at = before.due_at
@@ -47,7 +58,10 @@ def decide_refill(before: RefillState, idle: int, used: frozenset[int], has_job:
 
 
 def skip_delay(known: RefillState, now: float) -> RefillState:
-    """Make a refill due that only waits for its job to start. One whose worker may be starting keeps its time. PURE."""
+    """Make a refill due that only waits for its job to start.
+
+    One whose worker may be starting keeps its time. PURE.
+    """
     is_delayed = known.due_at is not None and known.due_at <= now + REFILL_DELAY_S
     return known._replace(due_at=now) if is_delayed else known
 
@@ -58,12 +72,16 @@ def may_rest(refills: Iterable[RefillState], since_event_s: float) -> bool:
 
 
 class IdleWorkers:
-    """Needs ``session.connect``. ``leads``: whether this server starts the jobs; other servers cannot use its workers.
+    """Needs ``session.connect``.
 
-    Set ``activity`` when a node has joined, or an actor or a task may start. Also set ``job_ends`` when a group is removed: the next job
-    may follow at once, so its workers start without delay."""
+    ``leads``: whether this server starts the jobs; other servers cannot use its workers. Set
+    ``activity`` when a node has joined, or an actor or a task may start. Also set ``job_ends`` when
+    a group is removed: the next job may follow at once, so its workers start without delay.
+    """
 
-    def __init__(self, leads: Callable[[], bool], activity: threading.Event, job_ends: threading.Event) -> None:
+    def __init__(
+        self, leads: Callable[[], bool], activity: threading.Event, job_ends: threading.Event
+    ) -> None:
         self._leads = leads
         self._activity = activity
         self._job_ends = job_ends
@@ -83,7 +101,11 @@ class IdleWorkers:
                 tend = partial(self._tend, at_once=self._job_ends.is_set())
                 self._job_ends.clear()
                 try:
-                    nodes = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]} if self._leads() else {}
+                    nodes = (
+                        {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
+                        if self._leads()
+                        else {}
+                    )
                     self._refills = dict(zip(nodes, pool.map(tend, nodes.values()), strict=True))
                 except Exception:
                     _log.exception("starting idle workers failed; retrying")
@@ -101,22 +123,37 @@ class IdleWorkers:
 
     def _tend(self, node: dict[str, Any], at_once: bool) -> RefillState:
         known = self._refills.get(node["NodeID"], RefillState())
-        return _refill_node(node, skip_delay(known, time.monotonic()) if at_once else known, at_once=at_once)
+        return _refill_node(
+            node, skip_delay(known, time.monotonic()) if at_once else known, at_once=at_once
+        )
 
 
 def add_worker(node_id: str, cancelled: threading.Event) -> None:
-    """Wait until a node has a second unused worker, so that an actor that is not urgent leaves one for a job. Gives up in the end."""
+    """Wait until a node has a second unused worker, so that an actor that is not urgent leaves one
+    for a job.
+
+    Gives up in the end.
+    """
     import ray
 
     node = next((node for node in ray.nodes() if node["NodeID"] == node_id), None)
     known = RefillState(due_at=0.0)
     deadline = time.monotonic() + WORKER_START_S
-    while node and known.due_at is not None and time.monotonic() < deadline and not cancelled.wait(ADDING_CHECK_S):
+    while (
+        node
+        and known.due_at is not None
+        and time.monotonic() < deadline
+        and not cancelled.wait(ADDING_CHECK_S)
+    ):
         known = _refill_node(node, known, reserved=1)
 
 
-def _refill_node(node: dict[str, Any], known: RefillState, reserved: int = 0, at_once: bool = False) -> RefillState:
-    """Apply ``decide_refill`` to the unused workers beyond the ``reserved`` ones, once those exist."""
+def _refill_node(
+    node: dict[str, Any], known: RefillState, reserved: int = 0, at_once: bool = False
+) -> RefillState:
+    """Apply ``decide_refill`` to the unused workers beyond the ``reserved`` ones, once
+    those exist.
+    """
     import ray
     from ray._common.network_utils import build_address
     from ray._private.grpc_utils import grpc, init_grpc_channel
@@ -131,13 +168,20 @@ def _refill_node(node: dict[str, Any], known: RefillState, reserved: int = 0, at
             raylet = NodeManagerServiceStub(channel)
             workers = raylet.GetNodeStats(GetNodeStatsRequest(), timeout=CALL_S).core_workers_stats
             ours = [one for one in workers if one.worker_type == WORKER and one.job_id == job]
-            used, has_job = frozenset(one.pid for one in ours if one.num_executed_tasks), any(one.used_resources for one in ours)
+            used, has_job = (
+                frozenset(one.pid for one in ours if one.num_executed_tasks),
+                any(one.used_resources for one in ours),
+            )
             idle = len(ours) - len(used) - reserved
             if idle < 0:
                 return known
-            start, known = decide_refill(known, idle, used, has_job and not at_once, time.monotonic())
+            start, known = decide_refill(
+                known, idle, used, has_job and not at_once, time.monotonic()
+            )
             if start:
-                request = PrestartWorkersRequest(language=PYTHON, job_id=job, keep_alive_duration_secs=KEEP_S, num_workers=1)
+                request = PrestartWorkersRequest(
+                    language=PYTHON, job_id=job, keep_alive_duration_secs=KEEP_S, num_workers=1
+                )
                 raylet.PrestartWorkers(request, timeout=CALL_S)
     except grpc.RpcError as error:  # the node is busy or gone
         _log.debug("node %s gets no idle worker: %s", address, error)

@@ -34,7 +34,10 @@ _RAY_NAMES = {CPUS: "CPU", GPUS: "GPU", MEMORY: "memory"}
 
 
 class RayNodes:
-    """Needs ``session.connect``. ``listing``: the monotonic time at which ``nodes`` last asked Ray, and Ray's answer."""
+    """Needs ``session.connect``.
+
+    ``listing``: the monotonic time at which ``nodes`` last asked Ray, and Ray's answer.
+    """
 
     def __init__(self, clock: WallClock, here: bool) -> None:
         """``here``: the cluster is embedded, so it has this server's version."""
@@ -45,11 +48,16 @@ class RayNodes:
         self.listing: tuple[float, list[dict[str, Any]]] = 0.0, []
 
     def nodes(self) -> tuple[Node, ...]:
-        """Return living and recently lost nodes, the head first, then by name. Raises Unavailable."""
+        """Return living and recently lost nodes, the head first, then by name.
+
+        Raises Unavailable.
+        """
         asked_at = time.monotonic()
         seen, free = call_with_timeout(lambda: (ray.nodes(), available_resources_per_node()))
         self.listing = asked_at, seen
-        stopping = call_with_timeout(lambda: connected_notices().read(raw["NodeID"] for raw in seen))
+        stopping = call_with_timeout(
+            lambda: connected_notices().read(raw["NodeID"] for raw in seen)
+        )
         stopped: dict[str, list[str]] = {}
         for raw in seen:
             if not raw["Alive"] and raw["NodeID"] in stopping:
@@ -60,12 +68,21 @@ class RayNodes:
         for raw in seen:
             if raw["Alive"]:
                 self._lost_at.pop(raw["NodeID"], None)
-            elif now - self._lost_at.setdefault(raw["NodeID"], now) > SHOW_LOST_S or name_of_raylet(raw) in names:
+            elif (
+                now - self._lost_at.setdefault(raw["NodeID"], now) > SHOW_LOST_S
+                or name_of_raylet(raw) in names
+            ):
                 continue  # lost for too long, or back under the same name
             node = _node(raw, free.get(raw["NodeID"], {}))
             if node.id in stopping or node.name in stopped:
-                node = replace(node, shuts_down=node.id in stopping, stopped_ids=tuple(stopped.get(node.name, ())))
-            is_old = node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id)
+                node = replace(
+                    node,
+                    shuts_down=node.id in stopping,
+                    stopped_ids=tuple(stopped.get(node.name, ())),
+                )
+            is_old = (
+                node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id)
+            )
             nodes.append(replace(node, outdated=True) if is_old else node)
         return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))
 
@@ -74,20 +91,39 @@ class RayNodes:
         from ray.autoscaler.sdk import request_resources
 
         needs = [need for need, count in demand for _ in range(count)]
-        bundles = [{_RAY_NAMES[name]: amount * (_GIB if name == MEMORY else 1) for name, amount in n.amounts if amount} for n in needs]
+        bundles = [
+            {
+                _RAY_NAMES[name]: amount * (_GIB if name == MEMORY else 1)
+                for name, amount in n.amounts
+                if amount
+            }
+            for n in needs
+        ]
         call_with_timeout(
-            lambda: request_resources(bundles=bundles, bundle_label_selectors=[_selector(need) for need in needs] or None), 10.0
+            lambda: request_resources(
+                bundles=bundles, bundle_label_selectors=[_selector(need) for need in needs] or None
+            ),
+            10.0,
         )
 
 
 @lru_cache(maxsize=1000)
 def _selector(need: NodeRequirements) -> dict[str, str]:
-    """Return the labels that a new node needs, as far as Ray's syntax can say them. Ray matches a GPU type by its exact name."""
+    """Return the labels that a new node needs, as far as Ray's syntax can say them.
+
+    Ray matches a GPU type by its exact name.
+    """
     wanted = {RAY_GPU_TYPE: frozenset(need.selector.gpu_types)} | {
         RAY_GPU_TYPE if name == GPU_TYPE else name: values for name, values in need.selector.labels
     }
-    terms = {name: f"in({','.join(sorted(values))})" for name, values in wanted.items() if values and all(values)}
-    return {name: term for name, term in terms.items() if validate_label_selector({name: term}) is None}
+    terms = {
+        name: f"in({','.join(sorted(values))})"
+        for name, values in wanted.items()
+        if values and all(values)
+    }
+    return {
+        name: term for name, term in terms.items() if validate_label_selector({name: term}) is None
+    }
 
 
 def _node(raw: dict[str, Any], free: dict[str, float]) -> Node:
@@ -124,7 +160,11 @@ class HeadVersion:
     def is_old(self, head_id: str) -> bool:
         with self._lock:
             wait_s = FIRST_WAIT_S if self._asked_at is None else 0.0
-            if self._call is None and (self._schema or 0) < SCHEMA and (wait_s or time.monotonic() - (self._asked_at or 0.0) > AGAIN_S):
+            if (
+                self._call is None
+                and (self._schema or 0) < SCHEMA
+                and (wait_s or time.monotonic() - (self._asked_at or 0.0) > AGAIN_S)
+            ):
                 self._call = _ask(head_id)
                 self._asked_at = time.monotonic()
             if self._call is not None and ray.wait([self._call], timeout=wait_s)[0]:

@@ -1,6 +1,8 @@
-"""Finds orphans: processes, shared memory and temporary files of groups that Ray may no longer know.
+"""Finds orphans: processes, shared memory and temporary files of groups that Ray may no longer
+know.
 
-If a node's raylet and agent die together, nothing cleans up there. KeepStep searches the node 15 s after it rejoins, then every 10 minutes.
+If a node's raylet and agent die together, nothing cleans up there. KeepStep searches the node 15 s
+after it rejoins, then every 10 minutes.
 """
 
 from __future__ import annotations
@@ -20,9 +22,13 @@ NODE_CHECK_INTERVAL_S = 5.0
 
 
 class OrphanFinder:
-    """Searches all nodes for orphans of ``owner``, the installation whose name is in their folders. Needs ``session.connect``.
+    """Searches all nodes for orphans of ``owner``, the installation whose name is in their folders.
 
-    ``here``: the whole cluster runs on this machine. Then a thread searches, because the Ray worker of a task would stay for good."""
+    Needs ``session.connect``.
+
+    ``here``: the whole cluster runs on this machine. Then a thread searches, because the Ray worker
+    of a task would stay for good.
+    """
 
     def __init__(self, owner: str, here: bool) -> None:
         self._owner = owner
@@ -33,9 +39,12 @@ class OrphanFinder:
         self._next_check = 0.0
 
     def groups(self, spared: Collection[str]) -> set[str]:
-        """Return the groups (``<job>.<attempt>``) with known orphans. Starts searches that are due, without waiting for them.
+        """Return the groups (``<job>.<attempt>``) with known orphans.
 
-        ``spared``: those of warm-ups, which no database knows."""
+        Starts searches that are due, without waiting for them.
+
+        ``spared``: those of warm-ups, which no database knows.
+        """
         for search in [search for search in self._searches if search.done()]:
             self._searches.remove(search)
             if search.exception() is None:  # else the node has left

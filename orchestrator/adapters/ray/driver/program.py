@@ -1,7 +1,8 @@
 """The driver: a separate process that talks to Ray for the server.
 
-Ray aborts a connected process when another cluster starts at the same address, and it cannot leave a lost cluster without waiting. So the
-server never loads Ray. It replaces this process when it dies or hangs. The process ends with the server, when their socket closes.
+Ray aborts a connected process when another cluster starts at the same address, and it cannot leave
+a lost cluster without waiting. So the server never loads Ray. It replaces this process when it dies
+or hangs. The process ends with the server, when their socket closes.
 """
 
 from __future__ import annotations
@@ -21,7 +22,12 @@ from orchestrator.adapters.ray import session
 from orchestrator.adapters.ray.driver.client import ClusterAddress
 from orchestrator.adapters.ray.driver.idle_workers import IdleWorkers
 from orchestrator.adapters.ray.driver.monitors import RayMonitors
-from orchestrator.adapters.ray.driver.requests import AutoscaleRequest, DriverRequest, RayAdapters, RemoveGroupRequest
+from orchestrator.adapters.ray.driver.requests import (
+    AutoscaleRequest,
+    DriverRequest,
+    RayAdapters,
+    RemoveGroupRequest,
+)
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.ports import NodeBackend
 from workers.system.clock import SteadyClock
@@ -48,7 +54,10 @@ class _ResponseSender:
 
 
 def main() -> None:
-    """Serve the socket with descriptor ``argv[1]``. It delivers a ClusterAddress, then (number, DriverRequest)."""
+    """Serve the socket with descriptor ``argv[1]``.
+
+    It delivers a ClusterAddress, then (number, DriverRequest).
+    """
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     server = Connection(int(sys.argv[1]))
     responses = _ResponseSender(server)
@@ -65,9 +74,16 @@ def main() -> None:
         from orchestrator.adapters.ray.driver.warm_ups import RayWarmUps
 
         activity, job_ends = threading.Event(), threading.Event()  # see IdleWorkers
-        groups = RayGroups(partial(_report_news, responses, activity), cluster.namespace, here=bool(cluster.here), warm=cluster.warm)
+        groups = RayGroups(
+            partial(_report_news, responses, activity),
+            cluster.namespace,
+            here=bool(cluster.here),
+            warm=cluster.warm,
+        )
         nodes = RayNodes(SteadyClock(), here=bool(cluster.here))
-        monitors = RayMonitors(lambda: nodes.listing, activity, here=bool(cluster.here), warm=cluster.warm)
+        monitors = RayMonitors(
+            lambda: nodes.listing, activity, here=bool(cluster.here), warm=cluster.warm
+        )
         if cluster.warm.frameworks:
             IdleWorkers(monitors.are_wanted, activity, job_ends)
         warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)
@@ -92,25 +108,38 @@ def _report_news(responses: _ResponseSender, activity: threading.Event) -> None:
 
 
 def _nodes(nodes: NodeBackend) -> tuple[Node, ...]:
-    """Return the nodes. Ends this process if the node through which it connected has left: Ray would silently ignore its tasks."""
+    """Return the nodes.
+
+    Ends this process if the node through which it connected has left: Ray would silently ignore its
+    tasks.
+    """
     import ray
 
     seen = nodes.nodes()
     own_node = ray.get_runtime_context().get_node_id()
     if all(node.id != own_node or node.state is NodeState.UNREACHABLE for node in seen):
-        _log.warning("this machine's node left the Ray cluster; this driver exits, and the server starts a new one")
+        _log.warning(
+            "this machine's node left the Ray cluster; "
+            "this driver exits, and the server starts a new one"
+        )
         os._exit(1)
     return seen
 
 
-def _respond(responses: _ResponseSender, number: int, request: DriverRequest[Any], adapters: RayAdapters) -> None:
+def _respond(
+    responses: _ResponseSender, number: int, request: DriverRequest[Any], adapters: RayAdapters
+) -> None:
     try:
         succeeded, value = True, request.run(adapters)
     except Exception as error:
         succeeded = False
         value = error
         if session.is_other_cluster(error):
-            _log.warning("another Ray cluster now uses this address; this driver exits, and the server starts a new one: %s", error)
+            _log.warning(
+                "another Ray cluster now uses this address; "
+                "this driver exits, and the server starts a new one: %s",
+                error,
+            )
             os._exit(1)
         if type(error).__module__ not in _PLAIN:
             _log.exception("a call failed")

@@ -123,7 +123,9 @@ class EndGroupRequest(DriverRequest[None]):
     limit_s = 7.0
 
     def run(self, adapters: RayAdapters) -> None:
-        adapters.groups.end(self.job_id, self.attempt, self.grace_s, self.save, self.fence, self.will_resume)
+        adapters.groups.end(
+            self.job_id, self.attempt, self.grace_s, self.save, self.fence, self.will_resume
+        )
 
 
 @dataclass(frozen=True)
@@ -198,7 +200,9 @@ class CallExecRequest(DriverRequest[Any]):
     limit_s = 10.0
 
     def run(self, adapters: RayAdapters) -> Any:
-        return adapters.groups.call_exec(self.job_id, self.attempt, self.node, self.method, *self.args)
+        return adapters.groups.call_exec(
+            self.job_id, self.attempt, self.node, self.method, *self.args
+        )
 
 
 @dataclass(frozen=True)

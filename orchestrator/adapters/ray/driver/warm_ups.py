@@ -1,6 +1,7 @@
-"""Runs each warm-up in a Ray actor without resources. The actors belong to the driver, so Ray ends them with it.
+"""Runs each warm-up in a Ray actor without resources.
 
-Import this module only after ``session.connect``, because Ray reads its settings when it is imported.
+The actors belong to the driver, so Ray ends them with it. Import this module only after
+``session.connect``, because Ray reads its settings when it is imported.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ CLEANING_S = 60.0  # after a warm-up, a search for orphans may still report its 
 
 
 class RayWarmUps:
-    """Implements orchestrator.ports.WarmUpBackend. ``owner``: the installation. ``warm``: the frameworks that nodes may keep imported."""
+    """Implements orchestrator.ports.WarmUpBackend.
+
+    ``owner``: the installation. ``warm``: the frameworks that nodes may keep imported.
+    """
 
     def __init__(self, owner: str, warm: tuple[str, ...]) -> None:
         self._owner = owner
@@ -73,7 +77,10 @@ class RayWarmUps:
             over.set()
 
     def list_groups(self) -> set[str]:
-        """Return the names of running and recent warm-ups. They look like orphans, but clean up themselves."""
+        """Return the names of running and recent warm-ups.
+
+        They look like orphans, but clean up themselves.
+        """
         for key, ended_at in self._ended_at.copy().items():
             if time.monotonic() - ended_at > CLEANING_S:
                 self._ended_at.pop(key, None)

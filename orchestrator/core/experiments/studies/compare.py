@@ -1,4 +1,7 @@
-"""The study ``compare``: one task in several frameworks or settings, and what its full run would cost in each. PURE.
+"""The study ``compare``: one task in several frameworks or settings, and what its full run would
+cost in each.
+
+PURE.
 
     total cost = hours of the nodes x their price + hours of people x their wage + cost of failures
 
@@ -19,9 +22,25 @@ from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.schemas import Bar, Findings
 from orchestrator.core.experiments.findings import build_findings, share
 from orchestrator.core.experiments.studies import equal_work
-from orchestrator.core.experiments.studies.compare_report import ComparisonRow, build_tables, collect_figures, draw_curves
-from orchestrator.core.experiments.studies.equal_work import WINDOW, ComparedJob, EqualWork, RunLength, describe_target
-from orchestrator.core.experiments.studies.full_run import METHOD, RunEstimate, describe_range, estimate_run
+from orchestrator.core.experiments.studies.compare_report import (
+    ComparisonRow,
+    build_tables,
+    collect_figures,
+    draw_curves,
+)
+from orchestrator.core.experiments.studies.equal_work import (
+    WINDOW,
+    ComparedJob,
+    EqualWork,
+    RunLength,
+    describe_target,
+)
+from orchestrator.core.experiments.studies.full_run import (
+    METHOD,
+    RunEstimate,
+    describe_range,
+    estimate_run,
+)
 from orchestrator.core.experiments.trials import (
     MedianRange,
     StudyContext,
@@ -47,7 +66,10 @@ KILL_STEPS = 20
 
 @dataclass(frozen=True)
 class CostRanking:
-    """The jobs' full runs by letter. ``totals``: the lowest first; in money, or without prices in GPU or CPU hours."""
+    """The jobs' full runs by letter.
+
+    ``totals``: the lowest first; in money, or without prices in GPU or CPU hours.
+    """
 
     work: EqualWork
     runs: Mapping[str, RunEstimate]
@@ -58,35 +80,70 @@ class CostRanking:
 
     @property
     def leaders(self) -> list[str]:
-        """The cheapest job, and those within its noise: their ranges overlap, or they differ by NOISE at most."""
+        """The cheapest job, and those within its noise: their ranges overlap, or they differ by
+        NOISE at most.
+        """
         best = min(self.totals.values())
-        return [key for key, total in self.totals.items() if total.low <= best.high or total.value <= (1 + NOISE) * best.value]
+        return [
+            key
+            for key, total in self.totals.items()
+            if total.low <= best.high or total.value <= (1 + NOISE) * best.value
+        ]
 
 
 def build_compared_specs(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
-    """Return the jobs by letter. The others have the study's name, project, secrets and labels, so that their trials are found with it."""
-    shared = {"name": spec.name, "project": spec.project, "secrets": spec.secrets, "labels": spec.labels}
-    others = (JobSpec.model_validate_json(json.dumps(other), context=STORED).model_copy(update=shared) for other in study.others)
+    """Return the jobs by letter.
+
+    The others have the study's name, project, secrets and labels, so that their trials are found
+    with it.
+    """
+    shared = {
+        "name": spec.name,
+        "project": spec.project,
+        "secrets": spec.secrets,
+        "labels": spec.labels,
+    }
+    others = (
+        JobSpec.model_validate_json(json.dumps(other), context=STORED).model_copy(update=shared)
+        for other in study.others
+    )
     return dict(zip(LETTERS, (spec, *others), strict=False))
 
 
 def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
-    """The jobs take turns, so that a busy hour does not hit only one. Each repeat has another seed."""
+    """The jobs take turns, so that a busy hour does not hit only one.
+
+    Each repeat has another seed.
+    """
     jobs = build_compared_specs(spec, study)
     specs = dict[str, JobSpec]()
     for repeat in range(study.repeats):
         seed = (study.seed + repeat) % 2**32
-        specs |= {f"{key}{repeat + 1}": trial_spec(job, study, f"{key}{repeat + 1}", seed=seed) for key, job in jobs.items()}
+        specs |= {
+            f"{key}{repeat + 1}": trial_spec(job, study, f"{key}{repeat + 1}", seed=seed)
+            for key, job in jobs.items()
+        }
     return specs | {
-        f"{key}_kill": trial_spec(job, study, f"{key}_kill", steps=KILL_STEPS, pauses=[KILL_AFTER]) for key, job in jobs.items()
+        f"{key}_kill": trial_spec(job, study, f"{key}_kill", steps=KILL_STEPS, pauses=[KILL_AFTER])
+        for key, job in jobs.items()
     }
 
 
 def require_length(spec: JobSpec, study: Study) -> None:
     """Raise InvalidSpec if nothing says where the full run ends."""
-    if study.until is None and equal_work.find_length(build_compared_specs(spec, study), study) is None:
-        text = "is required to price the full run, because no job has success.steps. Give the steps of the first job"
-        raise InvalidSpecError(FieldError("study.total_steps", f"{text}: `keepstep study compare FILES --total-steps N`"))
+    if (
+        study.until is None
+        and equal_work.find_length(build_compared_specs(spec, study), study) is None
+    ):
+        text = (
+            "is required to price the full run, because no job has success.steps. "
+            "Give the steps of the first job"
+        )
+        raise InvalidSpecError(
+            FieldError(
+                "study.total_steps", f"{text}: `keepstep study compare FILES --total-steps N`"
+            )
+        )
 
 
 def conclude_study(trials: StudyContext) -> Findings:
@@ -94,7 +151,10 @@ def conclude_study(trials: StudyContext) -> Findings:
     specs = build_compared_specs(trials.spec, study)
     length = equal_work.find_length(specs, study)
     if length is None and study.until is None:  # release 0.2 accepted such a study
-        raise UnusableTrialError(f"No job has success.steps, so the full run has no length. Run {_retry_command(trials, 'total_steps=N')}.")
+        raise UnusableTrialError(
+            "No job has success.steps, so the full run has no length. "
+            f"Run {_retry_command(trials, 'total_steps=N')}."
+        )
     jobs, failures = _run_trials(trials, specs, length)
     ranking = _choose_ranking(trials, jobs, length)
     verdict, message = _judge(trials, jobs, ranking)
@@ -108,16 +168,27 @@ def conclude_study(trials: StudyContext) -> Findings:
         tables=[measured] if verdict == "unknown" else [measured, projected],
         charts=draw_curves({job.name: job.runs[-1] for job in jobs.values()}, study),
         notes=_write_notes(trials, jobs, ranking),
-        data={"winner": winner, "equal_work": ranking.work.basis, "jobs": [*map(flatten_row, rows)]},
+        data={
+            "winner": winner,
+            "equal_work": ranking.work.basis,
+            "jobs": [*map(flatten_row, rows)],
+        },
     )
 
 
-def _run_trials(trials: StudyContext, specs: Mapping[str, JobSpec], length: RunLength | None) -> tuple[dict[str, ComparedJob], list[str]]:
-    """Return the jobs by letter, and why others are missing. A job that fails once does not run again.
+def _run_trials(
+    trials: StudyContext, specs: Mapping[str, JobSpec], length: RunLength | None
+) -> tuple[dict[str, ComparedJob], list[str]]:
+    """Return the jobs by letter, and why others are missing.
 
-    Raises Unusable as soon as more trials cannot lead to an answer."""
+    A job that fails once does not run again. Raises Unusable as soon as more trials cannot lead to
+    an answer.
+    """
     names = [trials.spec.name, *(str(other["name"]) for other in trials.study.others)]
-    labels = {key: name if names.count(name) == 1 else f"{name} ({key})" for key, name in zip(specs, names, strict=True)}
+    labels = {
+        key: name if names.count(name) == 1 else f"{name} ({key})"
+        for key, name in zip(specs, names, strict=True)
+    }
     jobs: dict[str, ComparedJob] = {}
     failures: dict[str, str] = {}
     for name in trials.planned:
@@ -133,7 +204,10 @@ def _run_trials(trials: StudyContext, specs: Mapping[str, JobSpec], length: RunL
         if len(specs) - len(failures) < 2:
             raise UnusableTrialError(" ".join(failures.values()))
         if length and length.key in failures:
-            raise UnusableTrialError(f"{failures[length.key]} That job sets the length of the full run, so fix it or leave it out.")
+            raise UnusableTrialError(
+                f"{failures[length.key]} That job sets the length of the full run, "
+                "so fix it or leave it out."
+            )
         _require_equal_work(trials, jobs)
     return jobs, [*failures.values()]
 
@@ -143,7 +217,11 @@ def _add_trial(job: ComparedJob, trial: TrialResult, study: Study) -> ComparedJo
     if study.until is not None:
         if not trial.curve:
             raise UnusableTrialError(
-                trial.failure or f"{trial.job.name} reported no metric {study.metric!r}. It has: {', '.join(trial.job.metrics) or 'none'}."
+                trial.failure
+                or (
+                    f"{trial.job.name} reported no metric {study.metric!r}. "
+                    f"It has: {', '.join(trial.job.metrics) or 'none'}."
+                )
             )
         distances.append(equal_work.measure_distance(trial, study.metric, study.until))
         # Release 0.2 did not mark these trials.
@@ -159,18 +237,28 @@ def _require_equal_work(trials: StudyContext, jobs: Mapping[str, ComparedJob]) -
     with_target = _retry_command(trials, "until=VALUE")
     for job in jobs.values():
         if any(distance.is_instant for distance in job.distances):
-            text = f"{job.name} was at {describe_target(study)} from its first values, so KeepStep cannot tell how fast it learns."
+            text = (
+                f"{job.name} was at {describe_target(study)} from its first values, "
+                "so KeepStep cannot tell how fast it learns."
+            )
             raise UnusableTrialError(f"{text} Choose a harder target: {with_target}.")
         if job.batch is None and study.until is None and not equal_work.has_same_batch(jobs, study):
             raise UnusableTrialError(
-                f"KeepStep cannot see the batch size of {job.name}, so it cannot price equal work."
-                f" If all jobs have the same global batch, run {_retry_command(trials, 'batch=fixed')}."
-                f" If not, give the {study.metric} to reach: {_retry_command(trials, 'until=VALUE', 'steps=10000')}."
+                f"KeepStep cannot see the batch size of {job.name}, "
+                "so it cannot price equal work. If all jobs have the same global batch, "
+                f"run {_retry_command(trials, 'batch=fixed')}. "
+                f"If not, give the {study.metric} to reach: "
+                f"{_retry_command(trials, 'until=VALUE', 'steps=10000')}."
             )
 
 
-def _choose_ranking(trials: StudyContext, jobs: Mapping[str, ComparedJob], length: RunLength | None) -> CostRanking:
-    """Prefer equal samples. Early progress says little about a long run, so it counts only if it changes the answer."""
+def _choose_ranking(
+    trials: StudyContext, jobs: Mapping[str, ComparedJob], length: RunLength | None
+) -> CostRanking:
+    """Prefer equal samples.
+
+    Early progress says little about a long run, so it counts only if it changes the answer.
+    """
     study = trials.study
     arrived = [key for key, job in jobs.items() if not job.missed_target]
     if length is None or not arrived:
@@ -189,21 +277,34 @@ def _choose_ranking(trials: StudyContext, jobs: Mapping[str, ComparedJob], lengt
     return replace(by_samples, caveat=_describe_other_totals(jobs, by_samples, by_progress, study))
 
 
-def _describe_other_totals(jobs: Mapping[str, ComparedJob], by_samples: CostRanking, by_progress: CostRanking, study: Study) -> str:
-    """Name the totals for equal progress that differ from those for equal samples. A job that missed the target has none."""
+def _describe_other_totals(
+    jobs: Mapping[str, ComparedJob], by_samples: CostRanking, by_progress: CostRanking, study: Study
+) -> str:
+    """Name the totals for equal progress that differ from those for equal samples.
+
+    A job that missed the target has none.
+    """
     totals = [
         f"{jobs[key].name} costs {by_progress.format_total(total.value)}"
         for key, total in by_progress.totals.items()
-        if not jobs[key].missed_target and not math.isclose(total.value, by_samples.totals[key].value, rel_tol=NOISE)
+        if not jobs[key].missed_target
+        and not math.isclose(total.value, by_samples.totals[key].value, rel_tol=NOISE)
     ]
     if not totals:
         return ""
-    return f"If the jobs keep learning as they did up to {describe_target(study)}, {' and '.join(totals)} for the same result."
+    return (
+        f"If the jobs keep learning as they did up to {describe_target(study)}, "
+        f"{' and '.join(totals)} for the same result."
+    )
 
 
-def _rank_jobs(trials: StudyContext, jobs: Mapping[str, ComparedJob], work: EqualWork) -> CostRanking:
+def _rank_jobs(
+    trials: StudyContext, jobs: Mapping[str, ComparedJob], work: EqualWork
+) -> CostRanking:
     study = trials.study
-    people = {key: hours * (study.wage or 0.0) for key, hours in zip(LETTERS, study.hours, strict=False)}
+    people = {
+        key: hours * (study.wage or 0.0) for key, hours in zip(LETTERS, study.hours, strict=False)
+    }
     runs: dict[str, RunEstimate] = {}
     rows: dict[str, ComparisonRow] = {}
     for key, job in jobs.items():
@@ -212,10 +313,24 @@ def _rank_jobs(trials: StudyContext, jobs: Mapping[str, ComparedJob], work: Equa
         rows[key] = collect_figures(job, killed, runs[key], people.get(key))
     if all(run.cost for run in runs.values()):
         costs = {key: row["total_cost"] for key, row in rows.items()}
-        return CostRanking(work, runs, rows, _sort_totals(costs), partial(format_money, currency=trials.cluster.currency))
-    hours = {key: run.seconds.times(_count_devices(jobs[key].spec) / HOUR) for key, run in runs.items()}
-    unit = "GPU hours" if any(job.spec.resources.gpus_per_node for job in jobs.values()) else "CPU hours"
-    return CostRanking(work, runs, rows, _sort_totals(hours), lambda amount: f"{format_number(amount)} {unit}")
+        return CostRanking(
+            work,
+            runs,
+            rows,
+            _sort_totals(costs),
+            partial(format_money, currency=trials.cluster.currency),
+        )
+    hours = {
+        key: run.seconds.times(_count_devices(jobs[key].spec) / HOUR) for key, run in runs.items()
+    }
+    unit = (
+        "GPU hours"
+        if any(job.spec.resources.gpus_per_node for job in jobs.values())
+        else "CPU hours"
+    )
+    return CostRanking(
+        work, runs, rows, _sort_totals(hours), lambda amount: f"{format_number(amount)} {unit}"
+    )
 
 
 def _sort_totals(totals: Mapping[str, MedianRange]) -> dict[str, MedianRange]:
@@ -224,18 +339,32 @@ def _sort_totals(totals: Mapping[str, MedianRange]) -> dict[str, MedianRange]:
 
 def _count_devices(spec: JobSpec) -> float:
     resources = spec.resources
-    return (resources.nodes + resources.spare_nodes) * (resources.gpus_per_node or resources.cpus_per_node)
+    return (resources.nodes + resources.spare_nodes) * (
+        resources.gpus_per_node or resources.cpus_per_node
+    )
 
 
-def _judge(trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking) -> tuple[str, str]:
-    """Return the verdict and the message. A job that missed the target loses only if its steps so far already cost more."""
+def _judge(
+    trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking
+) -> tuple[str, str]:
+    """Return the verdict and the message.
+
+    A job that missed the target loses only if its steps so far already cost more.
+    """
     missed = [job.name for job in jobs.values() if job.missed_target]
     if any(jobs[key].missed_target for key in ranking.leaders):
         return "unknown", _describe_miss(trials, missed)
-    hardware = {(job.spec.resources.gpus_per_node > 0, run.gpu_types) for job in jobs.values() for run in job.runs}
+    hardware = {
+        (job.spec.resources.gpus_per_node > 0, run.gpu_types)
+        for job in jobs.values()
+        for run in job.runs
+    }
     if len(hardware) > 1 and not all(run.cost for run in ranking.runs.values()):
         text = "The trials ran on different hardware, and a price is missing."
-        return "unknown", f"{text} Add `prices` to the server's settings, then run {_retry_command(trials)}."
+        return (
+            "unknown",
+            f"{text} Add `prices` to the server's settings, then run {_retry_command(trials)}.",
+        )
 
     best, *others = ranking.totals
     amounts = {key: ranking.format_total(total.value) for key, total in ranking.totals.items()}
@@ -243,14 +372,19 @@ def _judge(trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostR
     figures = f"its full run costs {amounts[best]}, against {against}."
     close = " and ".join(jobs[key].name for key in ranking.leaders[1:])
     if close:
-        sentences = [f"No clear winner. {_label_job(jobs[best])} is within the noise of {close}: {figures}"]
+        sentences = [
+            f"No clear winner. {_label_job(jobs[best])} is within the noise of {close}: {figures}"
+        ]
     else:
         sentences = [f"Use {_label_job(jobs[best])}: {figures}"]
     sentences.append(f"Each job is priced for {ranking.work.text}.")
     if ranking.caveat:
         sentences.append(ranking.caveat)
     if missed:
-        sentences.append(f"{' and '.join(missed)} did not reach {describe_target(trials.study)} in every trial, and may cost more.")
+        sentences.append(
+            f"{' and '.join(missed)} did not reach {describe_target(trials.study)} in every "
+            "trial, and may cost more."
+        )
     if trials.study.repeats == 1:
         sentences.append("With one trial each, the noise is unknown.")
     return "tie" if close else "winner", " ".join(sentences)
@@ -259,8 +393,14 @@ def _judge(trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostR
 def _describe_miss(trials: StudyContext, names: Sequence[str]) -> str:
     study = trials.study
     longer = _retry_command(trials, "steps=N", "minutes=M")
-    text = f"{' and '.join(names)} did not reach {describe_target(study)} in every trial, so KeepStep cannot price equal work."
-    return f"{text} Choose an easier target, or allow more than {study.steps:,} steps and {study.minutes:g} min: {longer}."
+    text = (
+        f"{' and '.join(names)} did not reach {describe_target(study)} in every trial, "
+        "so KeepStep cannot price equal work."
+    )
+    return (
+        f"{text} Choose an easier target, or allow more than {study.steps:,} steps and "
+        f"{study.minutes:g} min: {longer}."
+    )
 
 
 def _retry_command(trials: StudyContext, *changes: str) -> str:
@@ -272,36 +412,56 @@ def _label_job(job: ComparedJob) -> str:
     return f"{job.name} ({FRAMEWORKS[job.spec.framework].title or job.spec.framework})"
 
 
-def _build_bars(jobs: Mapping[str, ComparedJob], ranking: CostRanking, currency: str | None) -> list[Bar]:
+def _build_bars(
+    jobs: Mapping[str, ComparedJob], ranking: CostRanking, currency: str | None
+) -> list[Bar]:
     highest = max(ranking.totals.values()).value
     return [
         Bar(
             name=_label_job(jobs[key]),
             share=total.value / highest if highest else 0.0,
             total=total.in_words(ranking.format_total),
-            detail=f"{ranking.runs[key].steps:,} steps on {ranking.runs[key].describe_hardware(currency)}",
+            detail=(
+                f"{ranking.runs[key].steps:,} steps on "
+                f"{ranking.runs[key].describe_hardware(currency)}"
+            ),
         )
         for key, total in ranking.totals.items()
     ]
 
 
-def _write_notes(trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking) -> list[str]:
+def _write_notes(
+    trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking
+) -> list[str]:
     study = trials.study
-    notes = [f"{describe_range(study.repeats)} A difference counts if the ranges do not overlap, and it is above {share(NOISE)}."]
+    notes = [
+        (
+            f"{describe_range(study.repeats)} A difference counts if the ranges do not overlap, "
+            f"and it is above {share(NOISE)}."
+        )
+    ]
     if study.until is not None:
         notes.append(f"A job has reached the target when the mean of its last {WINDOW} values has.")
     elif len({job.batch for job in jobs.values()} - {None}) > 1:
-        notes.append("A larger batch may need more samples for the same result. Measure that with --until.")
+        notes.append(
+            "A larger batch may need more samples for the same result. Measure that with --until."
+        )
     for key, job in jobs.items():
         if job.spec.success.steps not in (None, ranking.runs[key].steps):
             notes.append(
-                f"{job.name} is priced for {ranking.runs[key].steps:,} steps, but its success.steps is {job.spec.success.steps:,}."
+                f"{job.name} is priced for {ranking.runs[key].steps:,} steps, "
+                f"but its success.steps is {job.spec.success.steps:,}."
             )
         if ranking.rows[key]["recovery_failed"]:
-            notes.append(f"{job.name} did not recover from its kill, so each failure costs half of its run.")
+            notes.append(
+                f"{job.name} did not recover from its kill, so each failure costs half of its run."
+            )
     notes += [METHOD, trials.cluster.note]
     if not all(run.cost for run in ranking.runs.values()):
-        notes.append("The server has no price for some of these nodes, so only the hours of the hardware count.")
+        notes.append(
+            "The server has no price for some of these nodes, "
+            "so only the hours of the hardware count."
+        )
     elif not study.hours:
         notes.append("The work of people is not counted. Add it with --hours and --wage.")
     return notes

@@ -23,9 +23,13 @@ class RunLength(NamedTuple):
 
 @dataclass(frozen=True)
 class TargetDistance:
-    """The steps that a trial needed to the target. Unless it ``has_reached`` it, they are a lower bound.
+    """The steps that a trial needed to the target.
 
-    ``lag``: the steps by which the mean trails the metric. ``is_instant``: the first mean was at the target already."""
+    Unless it ``has_reached`` it, they are a lower bound.
+
+    ``lag``: the steps by which the mean trails the metric. ``is_instant``: the first mean was at
+    the target already.
+    """
 
     steps: int
     has_reached: bool
@@ -53,7 +57,10 @@ class ComparedJob:
 
 @dataclass(frozen=True)
 class EqualWork:
-    """``steps``: of the full run, by the job's letter and for each of its trials. ``text`` completes "Each job is priced for"."""
+    """``steps``: of the full run, by the job's letter and for each of its trials.
+
+    ``text`` completes "Each job is priced for".
+    """
 
     basis: str
     steps: Mapping[str, Sequence[float]]
@@ -61,16 +68,23 @@ class EqualWork:
 
 
 def find_length(specs: Mapping[str, JobSpec], study: Study) -> RunLength | None:
-    """Return ``total_steps`` of the first job, or else the first ``success.steps``; None if there is neither."""
+    """Return ``total_steps`` of the first job, or else the first ``success.steps``; None if there
+    is neither.
+    """
     if study.total_steps:
         return RunLength(next(iter(specs)), study.total_steps)
-    return next((RunLength(key, spec.success.steps) for key, spec in specs.items() if spec.success.steps), None)
+    return next(
+        (RunLength(key, spec.success.steps) for key, spec in specs.items() if spec.success.steps),
+        None,
+    )
 
 
 def find_target_index(curve: TrialCurve, metric: str, target: float) -> int | None:
-    """Return the index of the point at which the mean of the last WINDOW values has reached ``target``.
+    """Return the index of the point at which the mean of the last WINDOW values has reached
+    ``target``.
 
-    A loss must fall. Any other metric must cross the target, coming from its first value."""
+    A loss must fall. Any other metric must cross the target, coming from its first value.
+    """
     known = [(index, point.value) for index, point in enumerate(curve) if point.value is not None]
     window = _window_size(curve)
     sign = 1 if "loss" in metric.lower() or (known and known[0][1] >= target) else -1
@@ -88,7 +102,9 @@ def measure_distance(trial: TrialResult, metric: str, target: float) -> TargetDi
         return TargetDistance(curve[-1].step - trial.first_step, has_reached=False)
     first = last + 1 - _window_size(curve)
     lag = (curve[last].step - curve[first].step) / 2
-    return TargetDistance(curve[last].step - trial.first_step, has_reached=True, lag=lag, is_instant=first == 0)
+    return TargetDistance(
+        curve[last].step - trial.first_step, has_reached=True, lag=lag, is_instant=first == 0
+    )
 
 
 def describe_target(study: Study) -> str:
@@ -103,29 +119,53 @@ def has_same_batch(jobs: Mapping[str, ComparedJob], study: Study) -> bool:
 def match_target(jobs: Mapping[str, ComparedJob], study: Study) -> EqualWork:
     """Let each full run end at the target."""
     steps = {key: [distance.steps for distance in job.distances] for key, job in jobs.items()}
-    return EqualWork("target", steps, f"a run that ends at {describe_target(study)}. For a longer run, add --total-steps N")
+    return EqualWork(
+        "target",
+        steps,
+        f"a run that ends at {describe_target(study)}. For a longer run, add --total-steps N",
+    )
 
 
-def match_samples(jobs: Mapping[str, ComparedJob], length: RunLength, study: Study) -> EqualWork | None:
-    """Give each job the samples of ``length``. Return None if a batch is unknown, unless the user says that all are the same."""
+def match_samples(
+    jobs: Mapping[str, ComparedJob], length: RunLength, study: Study
+) -> EqualWork | None:
+    """Give each job the samples of ``length``.
+
+    Return None if a batch is unknown, unless the user says that all are the same.
+    """
     batches = {key: job.batch for key, job in jobs.items() if job.batch}
     if len(batches) == len(jobs):
         samples = length.steps * batches[length.key]
         steps = {key: [samples / batches[key]] * len(job.runs) for key, job in jobs.items()}
-        return EqualWork("samples", steps, f"{samples:,.0f} samples, as in {length.steps:,.0f} steps of {jobs[length.key].name}")
+        return EqualWork(
+            "samples",
+            steps,
+            f"{samples:,.0f} samples, as in {length.steps:,.0f} steps of {jobs[length.key].name}",
+        )
     if has_same_batch(jobs, study):
         steps = {key: [length.steps] * len(job.runs) for key, job in jobs.items()}
-        return EqualWork("samples", steps, f"{length.steps:,.0f} steps, because you said that their batches are the same")
+        return EqualWork(
+            "samples",
+            steps,
+            f"{length.steps:,.0f} steps, because you said that their batches are the same",
+        )
     return None
 
 
 def match_progress(jobs: Mapping[str, ComparedJob], length: RunLength, study: Study) -> EqualWork:
     """Give a job that needed twice the steps to the target twice the steps of ``length``."""
-    needed = {key: [max(1.0, distance.steps - distance.lag) for distance in job.distances] for key, job in jobs.items()}
+    needed = {
+        key: [max(1.0, distance.steps - distance.lag) for distance in job.distances]
+        for key, job in jobs.items()
+    }
     factor = length.steps / median(needed[length.key])
     steps = {key: [factor * count for count in counts] for key, counts in needed.items()}
     text = f"the progress of {length.steps:,.0f} steps of {jobs[length.key].name}"
-    return EqualWork("progress", steps, f"{text}, assuming that it keeps learning as it did up to {describe_target(study)}")
+    return EqualWork(
+        "progress",
+        steps,
+        f"{text}, assuming that it keeps learning as it did up to {describe_target(study)}",
+    )
 
 
 def _window_size(curve: TrialCurve) -> int:

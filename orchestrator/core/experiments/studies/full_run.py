@@ -1,4 +1,6 @@
-"""Projects the time and cost of a job's full run from its trials. All studies use this one estimator. PURE.
+"""Projects the time and cost of a job's full run from its trials.
+
+All studies use this one estimator. PURE.
 
     time = start + steps x time of a step + ending + expected failures x (start + repeated work)
 
@@ -13,24 +15,35 @@ from dataclasses import dataclass
 from statistics import median
 
 from keepstep.common.formatting.units import format_money
-from orchestrator.core.experiments.trials import ClusterReliability, MedianRange, TrialResult, measure_timing
+from orchestrator.core.experiments.trials import (
+    ClusterReliability,
+    MedianRange,
+    TrialResult,
+    measure_timing,
+)
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.resources import format_quantity
 from orchestrator.core.spec.job_spec import JobSpec
 
 METHOD = (
-    "The full run has one start, its steps at the speed of the trials, and the expected failures. A failure costs another start and the"
-    " steps since the last snapshot, or on a single node since the last checkpoint. The queue, preparing the nodes, pauses for"
-    " checkpoints and evaluations that no trial reached are left out."
+    "The full run has one start, its steps at the speed of the trials, "
+    "and the expected failures. A failure costs another start and the steps since the last "
+    "snapshot, or on a single node since the last checkpoint. "
+    "The queue, preparing the nodes, pauses for checkpoints and evaluations that no trial "
+    "reached are left out."
 )
-NO_LENGTH = "KeepStep does not know how long the full run is. Add --total-steps N, or set success.steps."
+NO_LENGTH = (
+    "KeepStep does not know how long the full run is. Add --total-steps N, or set success.steps."
+)
 
 
 @dataclass(frozen=True)
 class RunEstimate:
     """``seconds`` and ``cost`` include ``lost_s``, the time that the expected ``failures`` take.
 
-    ``hourly``: the price of all its nodes, with spares. It and ``cost`` are None if a price is missing."""
+    ``hourly``: the price of all its nodes, with spares. It and ``cost`` are None if a price is
+    missing.
+    """
 
     steps: int
     seconds: MedianRange
@@ -42,15 +55,25 @@ class RunEstimate:
 
     def describe_hardware(self, currency: str | None) -> str:
         """Return "2 nodes with 8 H100 GPUs each, at 48.00 USD per hour"."""
-        return self.hardware if self.hourly is None else f"{self.hardware}, at {format_money(self.hourly, currency)} per hour"
+        return (
+            self.hardware
+            if self.hourly is None
+            else f"{self.hardware}, at {format_money(self.hourly, currency)} per hour"
+        )
 
 
 def estimate_run(
-    spec: JobSpec, runs: Sequence[TrialResult], steps: Sequence[float], cluster: ClusterReliability, killed: TrialResult | None = None
+    spec: JobSpec,
+    runs: Sequence[TrialResult],
+    steps: Sequence[float],
+    cluster: ClusterReliability,
+    killed: TrialResult | None = None,
 ) -> RunEstimate:
     """Project the job ``spec`` from each of ``runs``, on their number of nodes. Raises Unusable.
 
-    ``steps``: the length of the full run, for each of ``runs``. ``killed``: a trial that shows whether the job survives a kill."""
+    ``steps``: the length of the full run, for each of ``runs``. ``killed``: a trial that shows
+    whether the job survives a kill.
+    """
     nodes = runs[0].job.spec.resources.nodes
     spares = spec.resources.spare_nodes
     between_s = cluster.seconds_between_failures(nodes)
@@ -73,38 +96,65 @@ def estimate_run(
         lost_s=lost_s,
         hardware=_describe_nodes(runs, spares),
         hourly=median(prices) if is_priced else None,
-        cost=MedianRange.of([each * price / HOUR for each, price in zip(seconds, prices, strict=True)]) if is_priced else None,
+        cost=MedianRange.of(
+            [each * price / HOUR for each, price in zip(seconds, prices, strict=True)]
+        )
+        if is_priced
+        else None,
     )
 
 
 def best_interval(write_s: float, between_s: float) -> float:
-    """Return the best seconds between checkpoints, after Young (1974): sqrt(2 x time of a write x mean time between failures)."""
+    """Return the best seconds between checkpoints, after Young (1974): sqrt(2 x time of a write x
+    mean time between failures).
+    """
     return max(2 * write_s, math.sqrt(2 * write_s * between_s))
 
 
 def checkpoint_interval(spec: JobSpec, step_s: float, auto_s: float) -> float | None:
-    """Return the seconds between the job's checkpoints; None if it asks for none. ``auto_s``: what "auto" stands for."""
+    """Return the seconds between the job's checkpoints; None if it asks for none.
+
+    ``auto_s``: what "auto" stands for.
+    """
     given = spec.checkpoint
-    by_steps = given.every_steps * step_s if isinstance(given.every_steps, int) else given.every_steps
-    return min((auto_s if each == "auto" else float(each) for each in (by_steps, given.every_seconds) if each), default=None)
+    by_steps = (
+        given.every_steps * step_s if isinstance(given.every_steps, int) else given.every_steps
+    )
+    return min(
+        (
+            auto_s if each == "auto" else float(each)
+            for each in (by_steps, given.every_seconds)
+            if each
+        ),
+        default=None,
+    )
 
 
 def describe_range(trials: int) -> str:
     """Return where the range of an estimate comes from."""
     if trials == 1:
         return "With one trial, there is no range. Raise --repeats."
-    return f"Figures are the median of {trials} trials, and ranges go from the lowest to the highest. A long run can fall outside them."
+    return (
+        f"Figures are the median of {trials} trials, and ranges go from the lowest to the "
+        "highest. A long run can fall outside them."
+    )
 
 
-def _unsaved_seconds(spec: JobSpec, runs: Sequence[TrialResult], killed: TrialResult | None, between_s: float) -> float:
-    """Return the time between two saves that outlive a node; infinite if the job would start over."""
+def _unsaved_seconds(
+    spec: JobSpec, runs: Sequence[TrialResult], killed: TrialResult | None, between_s: float
+) -> float:
+    """Return the time between two saves that outlive a node; infinite if the job would
+    start over.
+    """
     if killed is not None and killed.recovery_failed:
         return math.inf
     step_s = median(measure_timing(run).step_s for run in runs)
     if runs[0].job.spec.resources.nodes > 1:  # another node has a replica of the snapshot
         every = spec.checkpoint.snapshot_every_steps
         return step_s if every == "auto" else every * step_s
-    writes = [trial.checkpoint.write_seconds for trial in (*runs, killed) if trial and trial.checkpoint]
+    writes = [
+        trial.checkpoint.write_seconds for trial in (*runs, killed) if trial and trial.checkpoint
+    ]
     auto_s = best_interval(median(writes), between_s) if writes else math.inf
     interval_s = checkpoint_interval(spec, step_s, auto_s)
     return math.inf if interval_s is None else interval_s
@@ -120,4 +170,8 @@ def _describe_nodes(runs: Sequence[TrialResult], spares: int) -> str:
     nodes = format_quantity(resources.nodes, "node")
     if spares:
         nodes += f" and {format_quantity(spares, 'spare')}"
-    return f"{nodes} with {devices} each" if resources.nodes + spares > 1 else f"{nodes} with {devices}"
+    return (
+        f"{nodes} with {devices} each"
+        if resources.nodes + spares > 1
+        else f"{nodes} with {devices}"
+    )

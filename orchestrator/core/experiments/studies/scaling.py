@@ -1,6 +1,7 @@
 """The study ``scaling``: how much faster a job gets with more nodes, and what that costs. PURE.
 
-Speed-up is the throughput divided by that of the smallest size. Efficiency is the speed-up divided by the ratio of the nodes.
+Speed-up is the throughput divided by that of the smallest size. Efficiency is the speed-up divided
+by the ratio of the nodes.
 """
 
 from __future__ import annotations
@@ -12,8 +13,20 @@ from typing import Any
 
 from keepstep.common.formatting.units import format_money, format_number
 from keepstep.schemas import Chart, Findings, Line
-from orchestrator.core.experiments.findings import build_findings, build_line, build_table, duration, share
-from orchestrator.core.experiments.studies.full_run import METHOD, NO_LENGTH, RunEstimate, describe_range, estimate_run
+from orchestrator.core.experiments.findings import (
+    build_findings,
+    build_line,
+    build_table,
+    duration,
+    share,
+)
+from orchestrator.core.experiments.studies.full_run import (
+    METHOD,
+    NO_LENGTH,
+    RunEstimate,
+    describe_range,
+    estimate_run,
+)
 from orchestrator.core.experiments.trials import (
     MedianRange,
     StudyContext,
@@ -37,15 +50,24 @@ WORTH = 0.7
 POOR = 0.5
 CAUSES = {
     "communication": "Use a faster network or a larger batch per rank, or accumulate gradients",
-    "data": "The nodes share too slow a source: copy the data to local disks, or load it with more workers",
+    "data": (
+        "The nodes share too slow a source: copy the data to local disks, "
+        "or load it with more workers"
+    ),
     "checkpoint": "Save less often",
-    "compute": "The ranks compute more slowly than expected. They may share cores, or their batches are too small to fill a GPU",
+    "compute": (
+        "The ranks compute more slowly than expected. "
+        "They may share cores, or their batches are too small to fill a GPU"
+    ),
 }
 
 
 @dataclass(frozen=True)
 class ScalingPoint:
-    """The trials with one number of nodes. ``batch``: samples per step; without that, a number in proportion to them."""
+    """The trials with one number of nodes.
+
+    ``batch``: samples per step; without that, a number in proportion to them.
+    """
 
     nodes: int
     timings: Sequence[TrialTiming]
@@ -57,13 +79,24 @@ class ScalingPoint:
 
     def part(self, name: str) -> float:
         """Return the node seconds that a part of the step takes per sample."""
-        return float(median(getattr(each.parts, name) for each in self.timings)) * self.nodes / self.batch
+        return (
+            float(median(getattr(each.parts, name) for each in self.timings))
+            * self.nodes
+            / self.batch
+        )
 
 
 def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     """The sizes take turns, so that a busy hour does not hit only one."""
-    names = ((f"{nodes}nodes{repeat}", nodes) for repeat in range(1, study.repeats + 1) for nodes in study.nodes)
-    return {name: with_changes(trial_spec(spec, study, name), {"resources.nodes": nodes}) for name, nodes in names}
+    names = (
+        (f"{nodes}nodes{repeat}", nodes)
+        for repeat in range(1, study.repeats + 1)
+        for nodes in study.nodes
+    )
+    return {
+        name: with_changes(trial_spec(spec, study, name), {"resources.nodes": nodes})
+        for name, nodes in names
+    }
 
 
 def conclude_study(trials: StudyContext) -> Findings:
@@ -71,7 +104,11 @@ def conclude_study(trials: StudyContext) -> Findings:
     counts = [own[0].facts.global_batch for own in by_nodes.values()]
     grows, how = _batch(counts, trials.study)
     sizes = [
-        ScalingPoint(nodes, [*map(measure_timing, own)], (count if all(counts) else 0) or (nodes if grows else 1))
+        ScalingPoint(
+            nodes,
+            [*map(measure_timing, own)],
+            (count if all(counts) else 0) or (nodes if grows else 1),
+        )
         for (nodes, own), count in zip(by_nodes.items(), counts, strict=True)
     ]
     steps = total_steps(trials.spec, trials.study, by_nodes[sizes[0].nodes][0].first_step)
@@ -82,15 +119,27 @@ def conclude_study(trials: StudyContext) -> Findings:
         samples = steps * nearest.batch * (given / nearest.nodes if grows else 1)
         for size in sizes:
             own = by_nodes[size.nodes]
-            runs[size.nodes] = estimate_run(trials.spec, own, [samples / size.batch] * len(own), trials.cluster)
+            runs[size.nodes] = estimate_run(
+                trials.spec, own, [samples / size.batch] * len(own), trials.cluster
+            )
     rows = [_row(size, sizes[0], runs.get(size.nodes), known=all(counts)) for size in sizes]
     chosen = rows[0]
     for row in rows[1:]:
         if row["efficiency"] >= WORTH and row["throughput_low"] > chosen["throughput_high"]:
             chosen = row
     unit = "samples/s" if all(counts) else f"steps/s{' x nodes' * grows}"
-    notes = [how.partition(". ")[2], *failed, *_method(trials, steps, given, grows), _note_missing_prices(rows)]
-    data = {"recommended_nodes": chosen["nodes"], "batch": "grows" if grows else "fixed", "throughput_unit": unit, "sizes": rows}
+    notes = [
+        how.partition(". ")[2],
+        *failed,
+        *_method(trials, steps, given, grows),
+        _note_missing_prices(rows),
+    ]
+    data = {
+        "recommended_nodes": chosen["nodes"],
+        "batch": "grows" if grows else "fixed",
+        "throughput_unit": unit,
+        "sizes": rows,
+    }
     return build_findings(
         "scales" if all(row["efficiency"] >= POOR for row in rows) and not failed else "limited",
         " ".join(
@@ -109,7 +158,10 @@ def conclude_study(trials: StudyContext) -> Findings:
 
 
 def _run(trials: StudyContext) -> tuple[dict[int, list[TrialResult]], list[str]]:
-    """Return the trials by size, and why sizes are missing. A size that fails once, for example for lack of memory, does not run again."""
+    """Return the trials by size, and why sizes are missing.
+
+    A size that fails once, for example for lack of memory, does not run again.
+    """
     by_nodes = dict[int, list[TrialResult]]()
     failed = dict[int, str]()
     for name, spec in trials.planned.items():
@@ -132,13 +184,33 @@ def _batch(counts: Sequence[int | None], study: Study) -> tuple[bool, str]:
     if all(counts) and len(set(counts)) == 1:
         return False, f"The global batch stayed fixed at {counts[0]:,} samples."
     if all(counts):
-        return True, f"The global batch grew with the nodes, from {counts[0]:,} to {counts[-1]:,} samples. {risk}"
+        return (
+            True,
+            (
+                f"The global batch grew with the nodes, from {counts[0]:,} to {counts[-1]:,} "
+                f"samples. {risk}"
+            ),
+        )
     if study.batch is not None:
-        return study.batch == "grows", f"You said that the global batch {f'grows. {risk}' if study.batch == 'grows' else 'is fixed.'}"
-    return True, f"KeepStep cannot see the global batch, and assumes that it grows with the nodes (or else use --batch fixed). {risk}"
+        return (
+            study.batch == "grows",
+            (
+                "You said that the global batch "
+                f"{f'grows. {risk}' if study.batch == 'grows' else 'is fixed.'}"
+            ),
+        )
+    return (
+        True,
+        (
+            "KeepStep cannot see the global batch, and assumes that it grows with the nodes (or "
+            f"else use --batch fixed). {risk}"
+        ),
+    )
 
 
-def _row(size: ScalingPoint, base: ScalingPoint, run: RunEstimate | None, known: bool) -> dict[str, Any]:
+def _row(
+    size: ScalingPoint, base: ScalingPoint, run: RunEstimate | None, known: bool
+) -> dict[str, Any]:
     throughput = size.throughput
     speedup = throughput.times(1 / base.throughput.value)
     efficiency = speedup.times(base.nodes / size.nodes)
@@ -161,18 +233,34 @@ def _row(size: ScalingPoint, base: ScalingPoint, run: RunEstimate | None, known:
 
 
 def _cause(size: ScalingPoint, base: ScalingPoint) -> str:
-    """Return the part of a step whose time per sample has grown most. "unknown": it is one that KeepStep cannot tell from computing."""
-    parts = {"communication": "communication", "data": "data_wait", "checkpoint": "checkpoint", "compute": "compute"}
+    """Return the part of a step whose time per sample has grown most. "unknown": it is one that
+    KeepStep cannot tell from computing.
+    """
+    parts = {
+        "communication": "communication",
+        "data": "data_wait",
+        "checkpoint": "checkpoint",
+        "compute": "compute",
+    }
     cause = max(parts, key=lambda name: size.part(parts[name]) - base.part(parts[name]))
-    return "unknown" if cause == "compute" and any(None in (each.communication, each.data_wait) for each in size.timings) else cause
+    return (
+        "unknown"
+        if cause == "compute"
+        and any(None in (each.communication, each.data_wait) for each in size.timings)
+        else cause
+    )
 
 
 def _advice(row: dict[str, Any], base: dict[str, Any], currency: str | None) -> str:
     price = "" if row["cost"] is None else f" and costs {format_money(row['cost'], currency)}"
-    full_run = "" if row["seconds"] is None else f": the full run takes {duration(row['seconds'])}{price}"
+    full_run = (
+        "" if row["seconds"] is None else f": the full run takes {duration(row['seconds'])}{price}"
+    )
     text = f"Use {format_quantity(row['nodes'], 'node')}{full_run}."
     if row is base:
-        return f"{text} No larger size is clearly faster at an efficiency of {share(WORTH)} or more."
+        return (
+            f"{text} No larger size is clearly faster at an efficiency of {share(WORTH)} or more."
+        )
     text += f" It trains {format_number(row['speedup'])} times as fast as {base['nodes']}"
     return f"{text}, at an efficiency of {share(row['efficiency'])}."
 
@@ -185,29 +273,56 @@ def _note_poor_efficiency(rows: Sequence[dict[str, Any]]) -> list[str]:
     if row["cause"] == "unknown":
         hidden = "data" if row["data_wait"] is None else "other ranks"
         return [
-            f"{text} KeepStep cannot see how long this script waits for {hidden}. `keepstep usage JOB` of a trial says how to change that."
+            (
+                f"{text} KeepStep cannot see how long this script waits for {hidden}. "
+                "`keepstep usage JOB` of a trial says how to change that."
+            )
         ]
     taken = {"communication": row["communication"], "data": row["data_wait"]}.get(row["cause"])
-    return [f"{text} The cause is {row['cause']}{f', which takes {share(taken)} of each step' if taken else ''}. {CAUSES[row['cause']]}."]
+    return [
+        (
+            f"{text} The cause is "
+            f"{row['cause']}{f', which takes {share(taken)} of each step' if taken else ''}. "
+            f"{CAUSES[row['cause']]}."
+        )
+    ]
 
 
 def _method(trials: StudyContext, steps: int | None, given: int, grows: bool) -> list[str]:
     same = f" on {format_quantity(given, 'node')}. Other sizes train on as many samples" * grows
-    full_run = [NO_LENGTH] if steps is None else [f"The full run is {steps:,} steps{same}.", METHOD, trials.cluster.note]
+    full_run = (
+        [NO_LENGTH]
+        if steps is None
+        else [f"The full run is {steps:,} steps{same}.", METHOD, trials.cluster.note]
+    )
     return [
-        f"Each trial ran for up to {trials.study.steps:,} steps. {describe_range(trials.study.repeats)}",
+        (
+            f"Each trial ran for up to {trials.study.steps:,} steps. "
+            f"{describe_range(trials.study.repeats)}"
+        ),
         *full_run,
-        f"KeepStep recommends the largest size that is clearly faster, at an efficiency of {share(WORTH)} or more.",
+        (
+            "KeepStep recommends the largest size that is clearly faster, "
+            f"at an efficiency of {share(WORTH)} or more."
+        ),
     ]
 
 
 def _note_missing_prices(rows: Sequence[dict[str, Any]]) -> str:
-    return "The server has no price for these nodes, so costs are missing." * any(row["seconds"] and row["cost"] is None for row in rows)
+    return "The server has no price for these nodes, so costs are missing." * any(
+        row["seconds"] and row["cost"] is None for row in rows
+    )
 
 
-def _table(rows: Sequence[dict[str, Any]], chosen: dict[str, Any], unit: str, currency: str | None) -> Any:
+def _table(
+    rows: Sequence[dict[str, Any]], chosen: dict[str, Any], unit: str, currency: str | None
+) -> Any:
     def ranged(row: dict[str, Any], name: str, text: Any) -> str | None:
-        return None if row[name] is None else MedianRange(row[name], row[f"{name}_low"], row[f"{name}_high"]).in_words(text)
+        return (
+            None
+            if row[name] is None
+            else MedianRange(row[name], row[f"{name}_low"], row[f"{name}_high"]).in_words(text)
+        )
 
     formats = {
         "throughput": format_number,
@@ -217,18 +332,33 @@ def _table(rows: Sequence[dict[str, Any]], chosen: dict[str, Any], unit: str, cu
         "cost": lambda v: format_money(v, currency),
     }
     cells = [
-        [f"{row['nodes']}{' (recommended)' * (row is chosen)}", *(ranged(row, *pair) for pair in formats.items()), row["cause"]]
+        [
+            f"{row['nodes']}{' (recommended)' * (row is chosen)}",
+            *(ranged(row, *pair) for pair in formats.items()),
+            row["cause"],
+        ]
         for row in rows
     ]
-    return build_table("Sizes", ["nodes", unit, "speed-up", "efficiency", "time to finish", "cost", "limited by"], cells)
+    return build_table(
+        "Sizes",
+        ["nodes", unit, "speed-up", "efficiency", "time to finish", "cost", "limited by"],
+        cells,
+    )
 
 
 def _charts(rows: Sequence[dict[str, Any]], currency: str | None) -> list[Chart]:
     def measured(name: str, factor: float = 1.0) -> Line:
-        points = [(row["nodes"], *(factor * row[f"{name}{end}"] for end in ("", "_low", "_high"))) for row in rows]
-        return Line(name="measured" if name == "speedup" else "projected", points=points, guide=False)
+        points = [
+            (row["nodes"], *(factor * row[f"{name}{end}"] for end in ("", "_low", "_high")))
+            for row in rows
+        ]
+        return Line(
+            name="measured" if name == "speedup" else "projected", points=points, guide=False
+        )
 
-    ideal = build_line("ideal", ((row["nodes"], row["nodes"] / rows[0]["nodes"]) for row in rows), guide=True)
+    ideal = build_line(
+        "ideal", ((row["nodes"], row["nodes"] / rows[0]["nodes"]) for row in rows), guide=True
+    )
     speedup = Chart(title="Speed-up", x="nodes", y="speed-up", lines=[measured("speedup"), ideal])
     if rows[0]["seconds"] is None:
         return [speedup]
@@ -240,5 +370,10 @@ def _charts(rows: Sequence[dict[str, Any]], currency: str | None) -> list[Chart]
     return (
         charts
         if _note_missing_prices(rows)
-        else [*charts, Chart(title="Cost of the full run", x="nodes", y=currency or "", lines=[measured("cost")])]
+        else [
+            *charts,
+            Chart(
+                title="Cost of the full run", x="nodes", y=currency or "", lines=[measured("cost")]
+            ),
+        ]
     )

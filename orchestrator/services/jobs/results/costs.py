@@ -1,4 +1,7 @@
-"""Answers what jobs cost. Prices are applied when reading, so a corrected price also corrects the past."""
+"""Answers what jobs cost.
+
+Prices are applied when reading, so a corrected price also corrects the past.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,14 @@ from orchestrator.core.ledger.cost_forecast import CostAllowance, CostForecast, 
 from orchestrator.core.ledger.idle_gpus import GpuCapacity, IdleGpuReport, sum_idle_time
 from orchestrator.core.ledger.incident_costs import divide_failures, earliest_cost_at
 from orchestrator.core.ledger.prices import HourlyRate, Price, compute_rate
-from orchestrator.core.ledger.totals import LedgerEntry, LedgerQuery, LedgerTotals, WasteFinding, split_entry, sum_entries
+from orchestrator.core.ledger.totals import (
+    LedgerEntry,
+    LedgerQuery,
+    LedgerTotals,
+    WasteFinding,
+    split_entry,
+    sum_entries,
+)
 from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending
 from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.node_labels import GPU_TYPE, get_label
@@ -40,7 +50,9 @@ WASTE_OF = {
     BottleneckKind.SLOW_RANK: "communication",
     BottleneckKind.CHECKPOINT: "checkpoint",
 }
-OF_MEMBERS = BottleneckVerdict(BottleneckKind.UNKNOWN, "Only members have steps.", "Run `keepstep usage MEMBER`.")
+OF_MEMBERS = BottleneckVerdict(
+    BottleneckKind.UNKNOWN, "Only members have steps.", "Run `keepstep usage MEMBER`."
+)
 PricedEntries = list[tuple[LedgerEntry, HourlyRate]]
 
 
@@ -55,13 +67,18 @@ class JobLedger:
 
     @property
     def explained(self) -> bool:
-        """Whether the verdict on the steps' speed is about the largest waste, or no waste is notable."""
+        """Whether the verdict on the steps' speed is about the largest waste, or no waste is
+        notable.
+        """
         waste = self.totals.largest_waste
         return waste is None or waste.kind == WASTE_OF.get(self.verdict.kind)
 
     @property
     def largest_waste(self) -> WasteFinding | None:
-        """The largest waste. If the verdict explains it, it has the verdict's more specific advice."""
+        """The largest waste.
+
+        If the verdict explains it, it has the verdict's more specific advice.
+        """
         waste = self.totals.largest_waste
         if waste is None:
             return None
@@ -72,7 +89,10 @@ class JobLedger:
 
 @dataclass(frozen=True)
 class UsageSubtotal:
-    """``key``: a job id, a date or a label's value; None for jobs without the label. ``name``: only for jobs."""
+    """``key``: a job id, a date or a label's value; None for jobs without the label.
+
+    ``name``: only for jobs.
+    """
 
     key: str | None
     name: str | None
@@ -82,7 +102,9 @@ class UsageSubtotal:
 class CostService(ScopedService):
     """Every method raises Unavailable if the database does not respond."""
 
-    def __init__(self, store: SqlStore, clock: WallClock, prices: Sequence[Price] = (), currency: str = "USD") -> None:
+    def __init__(
+        self, store: SqlStore, clock: WallClock, prices: Sequence[Price] = (), currency: str = "USD"
+    ) -> None:
         self._store = store
         self._clock = clock
         self.currency = currency if prices else None
@@ -93,8 +115,14 @@ class CostService(ScopedService):
 
     def ledger(self, job: Job) -> JobLedger:
         if job.set_state is not None:
-            verdict = find_bottleneck(self._store.last_timed_attempt(job.results_id), job.spec) if job.set_state.best else OF_MEMBERS
-            return JobLedger(job, self.sum(LedgerQuery(set_ids=[job.id])), [], WaitTimes(), verdict, None)
+            verdict = (
+                find_bottleneck(self._store.last_timed_attempt(job.results_id), job.spec)
+                if job.set_state.best
+                else OF_MEMBERS
+            )
+            return JobLedger(
+                job, self.sum(LedgerQuery(set_ids=[job.id])), [], WaitTimes(), verdict, None
+            )
         priced = self._priced(LedgerQuery("attempt", job_ids=[job.id]))
         attempts = self._store.attempts(job.id, brief=True)
         groups = _group_by_key(priced)
@@ -105,40 +133,74 @@ class CostService(ScopedService):
             trained = self._store.last_timed_attempt(job.id) or newest
         totals = sum_entries(priced)
         verdict = advise_on_speed(find_bottleneck(trained, job.spec), job, totals)
-        return JobLedger(job, totals, [(a, sum_entries(groups[a.number])) for a in attempts], waits, verdict, newest)
+        return JobLedger(
+            job,
+            totals,
+            [(a, sum_entries(groups[a.number])) for a in attempts],
+            waits,
+            verdict,
+            newest,
+        )
 
     def sum_by_job(self, job_ids: Collection[str]) -> dict[str, LedgerTotals]:
         """Return the totals of several jobs or sets."""
-        groups = _group_by_key(self._priced(LedgerQuery("member", job_ids=job_ids)) + self._priced(LedgerQuery("job", set_ids=job_ids)))
+        groups = _group_by_key(
+            self._priced(LedgerQuery("member", job_ids=job_ids))
+            + self._priced(LedgerQuery("job", set_ids=job_ids))
+        )
         return {job_id: sum_entries(groups[job_id]) for job_id in job_ids}
 
-    def forecast(self, jobs: Sequence[Job], *, only_limited: bool = False) -> dict[str, CostForecast]:
-        """Return by id what jobs will cost, and where a limit stops them. ``only_limited``: spend no queries on jobs without a limit."""
+    def forecast(
+        self, jobs: Sequence[Job], *, only_limited: bool = False
+    ) -> dict[str, CostForecast]:
+        """Return by id what jobs will cost, and where a limit stops them.
+
+        ``only_limited``: spend no queries on jobs without a limit.
+        """
         found = {job.id: CostForecast() for job in jobs}
-        jobs = [job for job in jobs if self.currency and not job.state.final and remaining_s(job) is not None]
+        jobs = [
+            job
+            for job in jobs
+            if self.currency and not job.state.final and remaining_s(job) is not None
+        ]
         owners = self._find_limited_owners(jobs) if jobs else {}
         if only_limited:
-            jobs = [job for job in jobs if job.cost_limit or job.member_of in owners or _project_key(job.project) in owners]
+            jobs = [
+                job
+                for job in jobs
+                if job.cost_limit or job.member_of in owners or _project_key(job.project) in owners
+            ]
         if not jobs or self.currency is None:
             return found
         now = self._clock.now()
         totals = self.sum_by_job([job.id for job in jobs])
         unbooked = self._measure_unbooked([*jobs, *owners.values()], now)
-        shared = {key: self._measure_allowance(owner, unbooked.get(key), now) for key, owner in owners.items()}
+        shared = {
+            key: self._measure_allowance(owner, unbooked.get(key), now)
+            for key, owner in owners.items()
+        }
         for job in jobs:
             own = _add_booked(totals[job.id], unbooked.get(job.id))
-            allowances = [shared[key] for key in (job.member_of, _project_key(job.project)) if key in shared]
+            allowances = [
+                shared[key] for key in (job.member_of, _project_key(job.project)) if key in shared
+            ]
             found[job.id] = forecast_cost(job, own, allowances, self.currency, now)
         return found
 
-    def _measure_unbooked(self, owners: Sequence[Job | Project], now: float) -> dict[str, CurrentSpending]:
-        """Return by job, set and project what running attempts have spent beyond the ledger, and their lasting rate."""
+    def _measure_unbooked(
+        self, owners: Sequence[Job | Project], now: float
+    ) -> dict[str, CurrentSpending]:
+        """Return by job, set and project what running attempts have spent beyond the ledger, and
+        their lasting rate.
+        """
         ids = [owner.id for owner in owners if isinstance(owner, Job)]
         projects = [owner.name for owner in owners if isinstance(owner, Project)]
         found: dict[str, CurrentSpending] = {}
         for attempt, member_of, project in self._store.ledger.holding_attempts(ids, projects):
             shares = attempt.meter.open[-1].shares if attempt.meter else ()
-            lasting = tuple(share for share in shares if share.booked_as not in (Bucket.RECOVERY, Bucket.MOVING))
+            lasting = tuple(
+                share for share in shares if share.booked_as not in (Bucket.RECOVERY, Bucket.MOVING)
+            )
             hourly = self.rate(lasting, now).hourly or 0.0
             spent = hourly * unposted_s(attempt, now) / HOUR
             for key in (attempt.job_id, member_of, _project_key(project)):
@@ -149,35 +211,60 @@ class CostService(ScopedService):
     def _find_limited_owners(self, jobs: Sequence[Job]) -> dict[str, Job | Project]:
         """Return the sets and projects of ``jobs`` that have a cost limit."""
         projects = self._store.projects.all()
-        owners: dict[str, Job | Project | None] = {_project_key(job.project): projects.get(job.project) for job in jobs}
-        owners |= {set_id: self._store.job(set_id) for set_id in {job.member_of for job in jobs} if set_id}
+        owners: dict[str, Job | Project | None] = {
+            _project_key(job.project): projects.get(job.project) for job in jobs
+        }
+        owners |= {
+            set_id: self._store.job(set_id) for set_id in {job.member_of for job in jobs} if set_id
+        }
         return {key: owner for key, owner in owners.items() if owner and owner.cost_limit}
 
-    def _measure_allowance(self, owner: Job | Project, unbooked: CurrentSpending | None, now: float) -> CostAllowance:
+    def _measure_allowance(
+        self, owner: Job | Project, unbooked: CurrentSpending | None, now: float
+    ) -> CostAllowance:
         assert owner.cost_limit is not None
         limit = owner.cost_limit.in_month(now) if isinstance(owner, Project) else owner.cost_limit
-        return CostAllowance(owner, limit, _add_booked(self.sum(select_limited(owner, limit)), unbooked))
+        return CostAllowance(
+            owner, limit, _add_booked(self.sum(select_limited(owner, limit)), unbooked)
+        )
 
     def require_prices(self) -> None:
         """Raises InvalidSpec if no cost limit could ever be reached."""
         if self.currency is None:
-            raise InvalidSpecError(FieldError("max_cost", "needs prices, but this server has none; an operator must set `prices`"))
+            raise InvalidSpecError(
+                FieldError(
+                    "max_cost",
+                    "needs prices, but this server has none; an operator must set `prices`",
+                )
+            )
 
     def sum(self, selection: LedgerQuery) -> LedgerTotals:
         return sum_entries(self._priced(selection))
 
     def gpu_types(self, job_id: str) -> frozenset[str]:
         """Return the known types of the GPUs that a job has held."""
-        shares = (share for entry, _ in self._priced(LedgerQuery(job_ids=[job_id])) for share in entry.shares if share.gpus)
+        shares = (
+            share
+            for entry, _ in self._priced(LedgerQuery(job_ids=[job_id]))
+            for share in entry.shares
+            if share.gpus
+        )
         return frozenset(get_label(dict(share.labels), GPU_TYPE) for share in shares) - {""}
 
     def rate(self, shares: tuple[HardwareShare, ...], at: float) -> HourlyRate:
         """Return the price of an hour at ``at`` (Unix seconds)."""
         return self._rate(shares, [float("-inf"), *self._changes][bisect_right(self._changes, at)])
 
-    def sum_by_incident(self, job_id: str, incidents: Sequence[Incident], first: int = 0) -> list[LedgerTotals]:
-        """Return the part that each of ``incidents[first:]`` has in the job's failures. ``incidents``: all of the job, oldest first."""
-        periods = self._priced(LedgerQuery("period", earliest_cost_at(incidents, first), job_ids=[job_id]))
+    def sum_by_incident(
+        self, job_id: str, incidents: Sequence[Incident], first: int = 0
+    ) -> list[LedgerTotals]:
+        """Return the part that each of ``incidents[first:]`` has in the job's failures.
+
+        ``incidents``: all of the job, oldest first.
+        """
+        periods = self._priced(
+            LedgerQuery("period", earliest_cost_at(incidents, first), job_ids=[job_id])
+        )
         return divide_failures(periods, incidents)[first:]
 
     def of_incident(self, incident: Incident) -> LedgerTotals:
@@ -187,20 +274,37 @@ class CostService(ScopedService):
             return LedgerTotals()
         return self.sum_by_incident(incident.job_id, incidents, keys.index(incident.key))[0]
 
-    def usage(self, group_by: str, since: float | None = None, until: float | None = None) -> tuple[list[UsageSubtotal], LedgerTotals]:
-        """Return the groups and their sum, including deleted jobs. Days come in order, other groups with the most expensive first."""
+    def usage(
+        self, group_by: str, since: float | None = None, until: float | None = None
+    ) -> tuple[list[UsageSubtotal], LedgerTotals]:
+        """Return the groups and their sum, including deleted jobs.
+
+        Days come in order, other groups with the most expensive first.
+        """
         priced = self._priced(LedgerQuery(group_by, since, until))
         groups = [
-            UsageSubtotal(_key_text(key), members[0][0].name if group_by == "job" else None, sum_entries(members))
+            UsageSubtotal(
+                _key_text(key),
+                members[0][0].name if group_by == "job" else None,
+                sum_entries(members),
+            )
             for key, members in _group_by_key(priced).items()
         ]
         groups.sort(key=lambda group: group.key or "")
         if group_by != "day":
-            groups.sort(key=lambda g: [-sum(amounts.values()) for amounts in (g.totals.costs, g.totals.gpu_hours, g.totals.cpu_hours)])
+            groups.sort(
+                key=lambda g: [
+                    -sum(amounts.values())
+                    for amounts in (g.totals.costs, g.totals.gpu_hours, g.totals.cpu_hours)
+                ]
+            )
         return groups, sum_entries(priced)
 
     def idle(self, since: float | None = None, until: float | None = None) -> IdleGpuReport | None:
-        """Return the GPU time that no job held. None unless the principal may view all projects, because it reveals their usage."""
+        """Return the GPU time that no job held.
+
+        None unless the principal may view all projects, because it reveals their usage.
+        """
         if not self.principal.may(Permission.MONITOR):
             return None
         now = self._clock.now()
@@ -208,10 +312,18 @@ class CostService(ScopedService):
         start = (self._store.capacity.first_record() or now) if since is None else since
         end = now if until is None else min(until, now)
         for at, labels, seconds in self._store.capacity.sums(start, end, self._changes):
-            valid_since = max((change for change in self._changes if change <= at), default=float("-inf"))
-            days[_key_text(at) or ""].append((seconds, self._rate((HardwareShare(1, 0, labels),), valid_since)))
+            valid_since = max(
+                (change for change in self._changes if change <= at), default=float("-inf")
+            )
+            days[_key_text(at) or ""].append(
+                (seconds, self._rate((HardwareShare(1, 0, labels),), valid_since))
+            )
         whole = sum_idle_time(pair for pairs in days.values() for pair in pairs)
-        return IdleGpuReport(whole, max(0.0, end - start - whole.watched_s), {day: sum_idle_time(pairs) for day, pairs in days.items()})
+        return IdleGpuReport(
+            whole,
+            max(0.0, end - start - whole.watched_s),
+            {day: sum_idle_time(pairs) for day, pairs in days.items()},
+        )
 
     def overall(self) -> LedgerTotals:
         """Return the sum over all jobs ever. With a long history, it may be ``REUSE_S`` old."""
@@ -219,14 +331,25 @@ class CostService(ScopedService):
         (until, totals) = self._overall.get(self.principal, (0.0, LedgerTotals()))
         if began >= until:
             totals = sum_entries(self._priced(LedgerQuery()))
-            self._overall[self.principal] = (began + REUSE_S if self._clock.now() - began > SLOW_S else 0.0, totals)
+            self._overall[self.principal] = (
+                began + REUSE_S if self._clock.now() - began > SLOW_S else 0.0,
+                totals,
+            )
         return totals
 
     def _priced(self, selection: LedgerQuery) -> PricedEntries:
         visible = self.principal.reach(Permission.VIEW)
-        projects = selection.projects if visible is None else visible.intersection(selection.projects or visible)
+        projects = (
+            selection.projects
+            if visible is None
+            else visible.intersection(selection.projects or visible)
+        )
         entries = self._store.ledger.entries(replace(selection, projects=projects), self._changes)
-        return [(part, self.rate(part.shares, part.start)) for entry in entries for part in split_entry(entry)]
+        return [
+            (part, self.rate(part.shares, part.start))
+            for entry in entries
+            for part in split_entry(entry)
+        ]
 
 
 def select_limited(owner: Job | Project, limit: CostLimit) -> LedgerQuery:
@@ -244,7 +367,9 @@ def _add_booked(booked: LedgerTotals, unbooked: CurrentSpending | None) -> Curre
     """While nothing runs, the rate is the average so far."""
     spent = booked.cost() or 0.0
     if unbooked is not None and unbooked.hourly:
-        return CurrentSpending(spent + unbooked.spent, unbooked.hourly, missing=booked.missing_prices)
+        return CurrentSpending(
+            spent + unbooked.spent, unbooked.hourly, missing=booked.missing_prices
+        )
     hourly = spent / booked.held_s * HOUR if booked.held_s else 0.0
     return CurrentSpending(spent, hourly, missing=booked.missing_prices)
 
@@ -257,4 +382,8 @@ def _group_by_key(priced: PricedEntries) -> defaultdict[str | float | None, Pric
 
 
 def _key_text(key: str | float | None) -> str | None:
-    return key if key is None or isinstance(key, str) else f"{datetime.fromtimestamp(key, UTC):%Y-%m-%d}"
+    return (
+        key
+        if key is None or isinstance(key, str)
+        else f"{datetime.fromtimestamp(key, UTC):%Y-%m-%d}"
+    )

@@ -1,4 +1,5 @@
-"""The files of a job that users can list and download: ``outputs/``, ``work/``, ``saved/`` and ``kept/``.
+"""The files of a job that users can list and download: ``outputs/``, ``work/``, ``saved/`` and
+``kept/``.
 
 A job can write to its folder. So we offer only plain files with plain paths, and follow no links.
 """
@@ -33,7 +34,10 @@ END_OF_TAR = bytes(2 * tarfile.BLOCKSIZE)
 
 @dataclass(frozen=True)
 class JobFileEntry:
-    """``xxh3``: None if the file lies where the script wrote it. ``stored_at``: its path in the job's folder."""
+    """``xxh3``: None if the file lies where the script wrote it.
+
+    ``stored_at``: its path in the job's folder.
+    """
 
     path: str
     bytes: int
@@ -51,7 +55,10 @@ class JobFileReader:
         self._root = open_folder(storage_url)
 
     def below(self, top: str = "") -> list[JobFileEntry]:
-        """Return the files at or below ``top``, sorted by path. Raises Refused ``files_damaged``, ``too_many_files``."""
+        """Return the files at or below ``top``, sorted by path.
+
+        Raises Refused ``files_damaged``, ``too_many_files``.
+        """
         if top and not is_plain_path(top):
             return []
         try:
@@ -59,9 +66,15 @@ class JobFileReader:
         except ListTooLarge as error:
             raise RefusedError("too_many_files", f"{error}, or name a folder with fewer") from error
         except StateError as error:
-            raise RefusedError("files_damaged", f"the files of job {self._job_id} cannot be listed: {error}") from error
+            raise RefusedError(
+                "files_damaged", f"the files of job {self._job_id} cannot be listed: {error}"
+            ) from error
         if len(found) > MAX_LISTED:
-            raise RefusedError("too_many_files", f"job {self._job_id} has more than {MAX_LISTED} such files; name a folder with fewer")
+            raise RefusedError(
+                "too_many_files",
+                f"job {self._job_id} has more than {MAX_LISTED} such files; "
+                "name a folder with fewer",
+            )
         return sorted(found, key=lambda file: file.path)
 
     def _budget(self) -> MemoryBudget:
@@ -84,17 +97,29 @@ class JobFileReader:
         tops = [top or one for one in (*SCRIPT_TOPS, KEPT) if not top or is_below(top, one)]
         root = self._root
         if isinstance(root, LocalFolder):
-            for path, info in (found for one in tops for found in walk_files(root, one, self._budget())):
+            for path, info in (
+                found for one in tops for found in walk_files(root, one, self._budget())
+            ):
                 # A download always has a ``top``, and must be complete.
                 if top and stat.S_ISDIR(info.st_mode):
-                    raise StateError(f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep; name a path without it")
+                    raise StateError(
+                        f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders "
+                        "deep; name a path without it"
+                    )
                 if stat.S_ISREG(info.st_mode) and is_plain_path(path):
                     yield JobFileEntry(path, info.st_size, None, path)
         elif tops:
-            indexes = index.scan_indexes(index.files_folder(self._url), top, INDEXES_BYTES, self._budget())
+            indexes = index.scan_indexes(
+                index.files_folder(self._url), top, INDEXES_BYTES, self._budget()
+            )
             for path, version in index.find_newest_versions(indexes).items():
                 if version.data is not None and not is_below(path, BACKUP):
-                    yield JobFileEntry(path, version.bytes, version.xxh3, f"{index.FOLDER}/{index.DATA}/{version.data}")
+                    yield JobFileEntry(
+                        path,
+                        version.bytes,
+                        version.xxh3,
+                        f"{index.FOLDER}/{index.DATA}/{version.data}",
+                    )
 
     def get(self, path: str) -> JobFileEntry:
         """Raises NotFound ``file_not_found``, and like ``below``."""
@@ -113,13 +138,22 @@ class JobFileReader:
     def _not_found(self, path: str) -> NotFoundError:
         job = self._job_id
         if path in (f"{outputs.FOLDER}/{name}" for name in self._names) and not self.below(path):
-            return NotFoundError("file_not_found", f"job {job} stores {path} only when it succeeds; GET /api/v1/jobs/{job} shows its state")
+            return NotFoundError(
+                "file_not_found",
+                f"job {job} stores {path} only when it succeeds; "
+                f"GET /api/v1/jobs/{job} shows its state",
+            )
         return NotFoundError(
-            "file_not_found", f"job {job} has no file {path!r}; `keepstep files {job}` and GET /api/v1/jobs/{job}/files list all"
+            "file_not_found",
+            f"job {job} has no file {path!r}; "
+            f"`keepstep files {job}` and GET /api/v1/jobs/{job}/files list all",
         )
 
     def pack_folder(self, folder: str, files: list[JobFileEntry], now: float) -> ArchiveStream:
-        """Return the ``files`` of a folder as a tar that unpacks to the folder's name. ``now``: their date, in Unix seconds."""
+        """Return the ``files`` of a folder as a tar that unpacks to the folder's name.
+
+        ``now``: their date, in Unix seconds.
+        """
         above = folder.removesuffix(posixpath.basename(folder))
 
         def header(file: JobFileEntry) -> bytes:
@@ -143,18 +177,31 @@ class JobFileReader:
         return ArchiveStream(size + len(END_OF_TAR), chunks(), memory)
 
     def check(self, file: JobFileEntry) -> None:
-        """Raise Refused ``files_damaged`` if a file that KeepStep has stored is missing or has another size, or if we may not read it."""
+        """Raise Refused ``files_damaged`` if a file that KeepStep has stored is missing or has
+        another size, or if we may not read it.
+        """
         folder, name = locate_file(self._root, file.stored_at)
         if file.xxh3 is not None and folder.size(name) != file.bytes:
-            raise RefusedError("files_damaged", f"{file.path} was changed or removed in storage. If the job is running, try again")
+            raise RefusedError(
+                "files_damaged",
+                f"{file.path} was changed or removed in storage. If the job is running, try again",
+            )
         if isinstance(folder, LocalFolder):
             try:
                 folder.open(name).close()
             except (PermissionError, Untrusted) as error:
-                raise RefusedError("files_damaged", f"{file.path} cannot be read with the rights of job {self._job_id}: {error}") from error
+                raise RefusedError(
+                    "files_damaged",
+                    f"{file.path} cannot be read with the rights of job {self._job_id}: {error}",
+                ) from error
 
-    def read(self, file: JobFileEntry, start: int, end: int, verify: bool = False) -> Generator[bytes]:
-        """Yield the bytes from ``start`` up to ``end``. ``verify``: raise OSError before the last ones if the checksum is wrong."""
+    def read(
+        self, file: JobFileEntry, start: int, end: int, verify: bool = False
+    ) -> Generator[bytes]:
+        """Yield the bytes from ``start`` up to ``end``.
+
+        ``verify``: raise OSError before the last ones if the checksum is wrong.
+        """
         folder, name = locate_file(self._root, file.stored_at)
         digest = xxhash.xxh3_64()
         with folder.open(name) as opened:

@@ -1,4 +1,7 @@
-"""Reads what members of a set have measured. Storage may fail or hang, and a job may have written anything there."""
+"""Reads what members of a set have measured.
+
+Storage may fail or hang, and a job may have written anything there.
+"""
 
 from __future__ import annotations
 
@@ -26,31 +29,56 @@ MOST_EVENTS = 10_000
 
 
 class MeasurementReader:
-    def __init__(self, store: SqlStore, costs: CostService, folder_of: Callable[[Job], str]) -> None:
+    def __init__(
+        self, store: SqlStore, costs: CostService, folder_of: Callable[[Job], str]
+    ) -> None:
         self._store = store
         self._costs = costs
         self._folder_of = folder_of
 
-    def curve(self, job: Job, metric: str, points: int = MAX_ANSWER, first: int = 0, last: int = MAX_STEP) -> TrialCurve:
-        series = JobMetricReader(self._folder_of(job)).overview([metric], first, last, points).get(metric)
+    def curve(
+        self, job: Job, metric: str, points: int = MAX_ANSWER, first: int = 0, last: int = MAX_STEP
+    ) -> TrialCurve:
+        series = (
+            JobMetricReader(self._folder_of(job))
+            .overview([metric], first, last, points)
+            .get(metric)
+        )
         rows = [] if series is None else series[:, [STEP, TIME, MEAN]].tolist()
-        return [CurvePoint(int(step), at, float(f"{value:.7g}") if math.isfinite(value) else None) for step, at, value in rows]
+        return [
+            CurvePoint(int(step), at, float(f"{value:.7g}") if math.isfinite(value) else None)
+            for step, at, value in rows
+        ]
 
     def score(self, job: Job, metric: str) -> MemberScore:
-        """Return the newest value up to the job's rung. A loss of NaN spoils it, because trainers report no scores that are NaN."""
+        """Return the newest value up to the job's rung.
+
+        A loss of NaN spoils it, because trainers report no scores that are NaN.
+        """
         found = self._newest(job, metric)
         loss = None if metric == "loss" else self._newest(job, "loss")
-        return MemberScore(None, None) if found is None else MemberScore(found.step, None if loss and loss.value is None else found.value)
+        return (
+            MemberScore(None, None)
+            if found is None
+            else MemberScore(found.step, None if loss and loss.value is None else found.value)
+        )
 
     def _newest(self, job: Job, metric: str) -> CurvePoint | None:
-        """The first look is short, so that no values are merged into a mean. A retry may have no value of its own yet."""
+        """The first look is short, so that no values are merged into a mean.
+
+        A retry may have no value of its own yet.
+        """
         last = job.stop_at or MAX_STEP
         near = max(0, (job.stop_at or job.step or 0) - NEAR)
         found = self.curve(job, metric, first=near, last=last) or self.curve(job, metric, last=last)
         if found:
             return found[-1]
         parent = self._store.job(job.parent) if job.parent else None
-        if parent and job.origin and (job.origin.job_id == parent.id or job.origin == parent.origin):
+        if (
+            parent
+            and job.origin
+            and (job.origin.job_id == parent.id or job.origin == parent.origin)
+        ):
             return self._newest(replace(parent, stop_at=job.origin.step), metric)
         return None
 
@@ -59,7 +87,11 @@ class MeasurementReader:
 
     def ended(self, job: Job, metric: str) -> TrialResult:
         store = self._store
-        trial = TrialResult(job, store.last_timed_attempt(job.id) or store.attempt(job.id, job.attempt), self.curve(job, metric))
+        trial = TrialResult(
+            job,
+            store.last_timed_attempt(job.id) or store.attempt(job.id, job.attempt),
+            self.curve(job, metric),
+        )
         events: list[JobEvent] = store.events(job.id, MOST_EVENTS, None)[0]
         logs, truncated = self._logs(trial)
         return replace(
@@ -74,7 +106,10 @@ class MeasurementReader:
         )
 
     def _logs(self, trial: TrialResult) -> tuple[dict[tuple[int, int], str], bool]:
-        """Return the start of each log of rank 0, and whether they reach the limit. With fingerprints, read all ranks that train."""
+        """Return the start of each log of rank 0, and whether they reach the limit.
+
+        With fingerprints, read all ranks that train.
+        """
         whole = trial.job.spec.trial is not None and trial.job.spec.trial.fingerprints
         store = LogStore(self._folder_of(trial.job))
         left = FINGERPRINT_BYTES if whole else LOG_BYTES

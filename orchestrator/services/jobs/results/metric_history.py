@@ -18,7 +18,10 @@ POINTS = 500  # per metric, by default
 
 
 class MetricHistory:
-    """Empty ``names`` select all metrics. Methods raise Unavailable if storage fails, and hang if it hangs."""
+    """Empty ``names`` select all metrics.
+
+    Methods raise Unavailable if storage fails, and hang if it hangs.
+    """
 
     def __init__(self, storage_url: str) -> None:
         self._url = storage_url
@@ -27,14 +30,22 @@ class MetricHistory:
         with self._opened() as history:
             return history.names()
 
-    def curves(self, names: Collection[str] = (), from_step: int = 0, to_step: int = MAX_STEP, points: int = POINTS) -> CurvesByName:
+    def curves(
+        self,
+        names: Collection[str] = (),
+        from_step: int = 0,
+        to_step: int = MAX_STEP,
+        points: int = POINTS,
+    ) -> CurvesByName:
         """Return at most ``points`` per metric, ordered by name."""
         with self._opened() as history:
             found = history.overview(names, from_step, to_step, points)
         return {name: _points(series) for name, series in found.items()}
 
     def values(self, names: Collection[str], from_step: int) -> tuple[CurvesByName, int | None]:
-        """Return a page of all stored points, and the first step of the next page, if there is one."""
+        """Return a page of all stored points, and the first step of the next page, if
+        there is one.
+        """
         with self._opened() as history:
             found, following = history.page(names, from_step)
         return {name: _points(series) for name, series in found.items()}, following
@@ -48,9 +59,13 @@ class MetricHistory:
 
 
 def _points(series: SeriesArray) -> list[MetricPoint]:
-    times = np.datetime_as_string(np.rint(series[:, TIME] * 1000).astype("datetime64[ms]"), timezone="UTC")
+    times = np.datetime_as_string(
+        np.rint(series[:, TIME] * 1000).astype("datetime64[ms]"), timezone="UTC"
+    )
     stored = series[:, MEAN:COUNT].T.astype(np.float32)
     # Through text, so that 0.1 does not become 0.10000000149.
     values = stored.astype(bytes).astype(float).astype(object)
     values[~np.isfinite(stored)] = None
-    return list(zip(series[:, STEP].astype(int).tolist(), times.tolist(), *values.tolist(), strict=True))
+    return list(
+        zip(series[:, STEP].astype(int).tolist(), times.tolist(), *values.tolist(), strict=True)
+    )
