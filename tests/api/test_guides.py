@@ -16,7 +16,7 @@ from orchestrator.core.lifecycle.allowed_requests import REFUSALS
 from tests.api.conftest import Running
 
 ROOT = Path(__file__).parents[2]
-REFUSE = {"HttpError", "problem_response", "NotFound", "Refused"}  # each is called with a code
+REFUSE = {"HttpError", "problem_response", "NotFoundError", "RefusedError"}  # each is called with a code
 
 
 def section(guide: str, begin: str) -> str:

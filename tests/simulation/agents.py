@@ -1,4 +1,4 @@
-"""Simulated nodes of a group: agents, ranks and the snapshots in their shared memory. The coordinator sees them as AgentSeen.
+"""Simulated nodes of a group: agents, ranks and the snapshots in their shared memory. The coordinator sees them as observations.
 
 Ranks step together; one that ended or hangs holds up the others, and those that wait for an ended one fail in consequence.
 """

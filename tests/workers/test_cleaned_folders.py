@@ -63,7 +63,7 @@ while True:
     ],
 )
 def test_one_cleaning_of_many_nodes_is_one_event(said: EventReason, age_s: float, noted: EventReason, known: bool) -> None:
-    group = make.group(CoordinatorState.TRAINING).say(make.NOW - age_s, said, "on node 1")
+    group = make.group(CoordinatorState.TRAINING).with_event(make.NOW - age_s, said, "on node 1")
     assert is_known_cleaning(group, AgentEvent(noted, "on node 2"), make.NOW) is known
 
 

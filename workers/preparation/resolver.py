@@ -125,7 +125,7 @@ def _reuse_or_resolve(
 
     def make(folder: Path) -> None:
         preparation.begin("choosing the versions of its packages")
-        # Not below /tmp: see cache.default_root.
+        # Not below /tmp: see cache.default_cache_root.
         with tempfile.TemporaryDirectory(dir=folder) as scratch:
             (folder / lock.NAME).write_text(
                 _resolve(

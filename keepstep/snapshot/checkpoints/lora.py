@@ -41,7 +41,7 @@ def adapter_weight_name(name: str, adapter: str) -> str | None:
 def extract_lora_adapter(state: dict[str, Any], note: str | None) -> LoraAdapter:
     """Return the adapter, with the base model's weights that training changes.
 
-    ``note``: from ``lora_notes``. Raises StateError.
+    ``note``: from ``describe_lora_adapters``. Raises StateError.
     """
     if note is None:
         raise StateError(
