@@ -305,7 +305,7 @@ def assemble_control_plane(
         costs=costs,
         profiles=ProfileService(groups, clock, folder_of),
         groups=groups,
-        users=UserService(store.people, clock),
+        users=UserService(store.accounts, clock),
         projects=projects,
         reports=ReportService(store, costs, measurements),
         set_loop=set_loop,

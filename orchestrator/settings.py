@@ -123,7 +123,7 @@ class ServerSettings(BaseSettings):
 
     @field_validator("secrets_key")
     @classmethod
-    def _sound(cls, keys: SecretStr | None) -> SecretStr | None:
+    def _validate_keys(cls, keys: SecretStr | None) -> SecretStr | None:
         if keys is not None:
             split_keys(keys.get_secret_value())
         return keys

@@ -91,7 +91,7 @@ def wants_page(request: Request) -> bool:
 
 
 class AuthMiddleware:
-    """ASGI middleware that refuses requests from strangers and from users who lack the permission.
+    """ASGI middleware that refuses unknown callers, and users who lack the permission.
 
     The others get their principal.
     """

@@ -81,7 +81,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     # New jobs
 
     def submit(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Job:
-        """Submit a job and return it; it starts when there is room.
+        """Submit a job and return it; it starts when there is free capacity.
 
         ``job``: the job spec as a dictionary, or the path of a job file. The folder ``working_dir``
         is packed and uploaded. It is relative to the file, else to the current folder. A null in
@@ -502,7 +502,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     def verify_checkpoint(self, job: str, step: CheckpointStep) -> Checkpoint:
         """Read every byte of a checkpoint, which may take minutes, and return it.
 
-        Its ``problem`` is None if it is sound.
+        Its ``problem`` is None if it is valid.
         """
         return self._checkpoint(job, step, "verify")
 
@@ -567,8 +567,8 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         Return the path, the step and any warnings.
 
         ``step``: None means the newest that is neither damaged nor ruined by NaN. ``stage``,
-        ``rank``: as in ``keepstep.load``. For a while, the folder of ``target`` needs room for the
-        whole checkpoint. Raises BadInput.
+        ``rank``: as in ``keepstep.load``. For a while, the folder of ``target`` needs free space
+        for the whole checkpoint. Raises BadInput.
         """
         from keepstep.client.checkpoint_export import ExportOptions, export_job
 

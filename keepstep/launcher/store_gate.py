@@ -1,9 +1,10 @@
 """Serves PyTorch's rendezvous store behind a gate, because the store has no login: whoever reaches
 it can take the place of a rank.
 
-The gate owns the port that ranks know. It refuses strangers before it reads a byte, and relays all
-other connections to the store. The store accepts only a TCP socket, which all users of the machine
-could reach. So that socket requires TCP signatures (RFC 2385), with a key that only the gate knows.
+The gate owns the port that ranks know. It refuses untrusted peers before it reads a byte, and
+relays all other connections to the store. The store accepts only a TCP socket, which all users of
+the machine could reach. So that socket requires TCP signatures (RFC 2385), with a key that only the
+gate knows.
 """
 
 from __future__ import annotations

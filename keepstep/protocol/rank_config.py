@@ -79,7 +79,7 @@ class RankConfig:
     full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
     master: tuple[str, int] | None = None  # host and port of the store, from torchrun's variables
     role: str | None = None  # a key of ROLES
-    # The job asks for no checkpoints, so it may train without room for a snapshot.
+    # The job asks for no checkpoints, so it may train without memory for a snapshot.
     unprotected: bool = False
     stop_at: int | None = None  # the launcher asks the rank to pause after this step
     min_protection: ProtectionLevel = ProtectionLevel.NONE  # the rank refuses to train with less

@@ -67,7 +67,7 @@ _AT_LEFT_TRAINER = SIZE - 8
 _AT_TERMINATED = SIZE - 24
 _AT_FINITE_STEP = SIZE - 32
 _AT_NAN_STEP = SIZE - 40
-_METRICS_ROOM = _AT_NAN_STEP - _AT_METRICS - 16
+_METRICS_CAPACITY = _AT_NAN_STEP - _AT_METRICS - 16
 
 
 @dataclass(frozen=True)
@@ -111,8 +111,8 @@ class StatusView:
 
 
 def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
-    """Whether ``StatusPage.metrics`` has room for these."""
-    return len(_metrics_text(values, nonfinite)) <= _METRICS_ROOM
+    """Whether ``StatusPage.metrics`` has capacity for these."""
+    return len(_metrics_text(values, nonfinite)) <= _METRICS_CAPACITY
 
 
 def _metrics_text(values: dict[str, float], nonfinite: dict[str, int]) -> bytes:
@@ -189,7 +189,7 @@ class StatusPage:
         self._put(_AT_TERMINATED, 1)
 
     def mark_weights(self, step: int, is_ruined: bool) -> None:
-        """Record the newest step whose sampled weights were sound, and the first of the newest
+        """Record the newest step whose sampled weights were valid, and the first of the newest
         series in which they were NaN.
         """
         if not is_ruined:
@@ -268,9 +268,9 @@ class StatusPage:
         """Publish the newest metrics. Raises ValueError if they do not fit."""
         text = _metrics_text(values, nonfinite or {})
         self._put(_AT_NONFINITE, since)
-        if len(text) > _METRICS_ROOM:
+        if len(text) > _METRICS_CAPACITY:
             raise ValueError(
-                f"metrics: {len(text)} bytes as JSON, but the limit is {_METRICS_ROOM}. "
+                f"metrics: {len(text)} bytes as JSON, but the limit is {_METRICS_CAPACITY}. "
                 "Pass fewer values to run.step"
             )
         sequence = self._get(_AT_METRICS)
@@ -323,7 +323,7 @@ class StatusPage:
         """
         memory = self._memory
         text = memory[
-            _AT_METRICS + 16 : _AT_METRICS + 16 + min(self._get(_AT_METRICS + 8), _METRICS_ROOM)
+            _AT_METRICS + 16 : _AT_METRICS + 16 + min(self._get(_AT_METRICS + 8), _METRICS_CAPACITY)
         ]
         return (
             memory[:_AT_STEP],
@@ -407,7 +407,7 @@ class StatusPage:
     def _read_metrics(self) -> tuple[dict[str, float], dict[str, int], str | None]:
         before = self._get(_AT_METRICS)
         length = self._get(_AT_METRICS + 8)
-        if before % 2 or not 0 < length <= _METRICS_ROOM:
+        if before % 2 or not 0 < length <= _METRICS_CAPACITY:
             return {}, {}, None
         text = bytes(self._memory[_AT_METRICS + 16 : _AT_METRICS + 16 + length])
         if self._get(_AT_METRICS) != before:

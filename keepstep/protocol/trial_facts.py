@@ -61,7 +61,7 @@ class PreflightProbe:
     """
     read_bytes_per_second: float | None = None
     shared_memory_free_bytes: int | None = None
-    """Room for snapshots on the node that has the least. All ranks of a node share it."""
+    """Capacity for snapshots on the node that has the least. All ranks of a node share it."""
 
 
 def format_log_line(record: TrialFacts | PreflightProbe) -> str:

@@ -1,4 +1,4 @@
-"""Answers about the targets of notices."""
+"""Answers about the targets of notifications."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from keepstep.schemas.formats import Time
 
 
 class Target(TypedDict):
-    """A webhook, mailbox or chat that gets notices. KeepStep never shows its URL."""
+    """A webhook, mailbox or chat that gets notifications. KeepStep never shows its URL."""
 
     name: str
     project: str
@@ -19,13 +19,13 @@ class Target(TypedDict):
     """The events that it gets. Empty: all."""
     created_at: Time
     waiting: int
-    """Notices that it has not received yet."""
+    """Notifications that it has not received yet."""
     dropped: int
-    """Notices that it never received, because it refused them or failed for a day."""
+    """Notifications that it never received, because it refused them or failed for a day."""
     failing: bool
-    """Whether the last try failed. A notice that KeepStep dropped does not count."""
+    """Whether the last try failed. A notification that KeepStep dropped does not count."""
     last_sent_at: Time | None
-    """null if it has not received a notice yet."""
+    """null if it has not received a notification yet."""
     last_failed_at: Time | None
     """null if it never failed."""
     last_error: str
@@ -42,7 +42,7 @@ class NewTarget(Target):
 
 
 class TargetTest(TypedDict):
-    """The result of sending a test notice."""
+    """The result of sending a test notification."""
 
     sent: bool
     """Whether the receiver accepted it."""

@@ -1,4 +1,4 @@
-"""Sends one notice to one URL: to a webhook with httpx, to mail and chat with Apprise.
+"""Sends one notification to one URL: to a webhook with httpx, to mail and chat with Apprise.
 
 Invariant: a URL is a secret, because most services put their token into it. So we pass on no text
 of a library or a receiver.
@@ -20,7 +20,7 @@ from orchestrator.core.notifications.messages import Notification
 from orchestrator.core.notifications.receivers import MAIL, WEBHOOKS, url_problem, url_scheme
 
 TIMEOUT_S = 10.0
-BAD_NOTICE = frozenset({400, 413, 422})  # repeating it would only hold up the others
+BAD_NOTIFICATION = frozenset({400, 413, 422})  # repeating it would only hold up the others
 # Discord refuses more than 2000.
 CHAT_CHARACTERS = 1500
 SUBJECT_CHARACTERS = 120
@@ -35,7 +35,7 @@ NO_APPRISE = (
 class DeliveryError(Exception):
     """The text says why, without secrets.
 
-    ``is_final``: the receiver would never accept this notice.
+    ``is_final``: the receiver would never accept this notification.
     """
 
     def __init__(self, text: str, is_final: bool = False) -> None:
@@ -44,7 +44,7 @@ class DeliveryError(Exception):
 
 
 def check_url(url: str) -> None:
-    """Raises NotSent if a target must not have this URL, or if no notice could ever reach it."""
+    """Raises NotSent if a target must not have this URL, or no notification could ever reach it."""
     problem = url_problem(url)
     if problem is not None:
         raise DeliveryError(problem)
@@ -59,8 +59,8 @@ def check_url(url: str) -> None:
         raise DeliveryError("has no valid host and port; write it as https://host/path")
 
 
-def send_notification(notice: Notification, url: str, secret: str | None = None) -> None:
-    """Send a notice.
+def send_notification(notification: Notification, url: str, secret: str | None = None) -> None:
+    """Send a notification.
 
     ``secret`` signs it for a webhook. Raises NotSent. A receiver that answers slowly enough can
     block this forever.
@@ -68,9 +68,9 @@ def send_notification(notice: Notification, url: str, secret: str | None = None)
     _keep_urls_out_of_logs()
     try:
         if url_scheme(url) in WEBHOOKS:
-            _post(notice, url, secret)
+            _post(notification, url, secret)
         else:
-            _notify(notice, url)
+            _notify(notification, url)
     except DeliveryError:
         raise
     except Exception as error:
@@ -83,34 +83,36 @@ def _keep_urls_out_of_logs() -> None:
     logging.getLogger("apprise").propagate = False
 
 
-def _post(notice: Notification, url: str, secret: str | None) -> None:
+def _post(notification: Notification, url: str, secret: str | None) -> None:
     at = (
-        datetime.fromtimestamp(notice.at, UTC)
+        datetime.fromtimestamp(notification.at, UTC)
         .isoformat(timespec="milliseconds")
         .replace("+00:00", "Z")
     )
     # The webhooks of chat services read <...> as a mention or a link.
-    text = html.escape(notice.text, quote=False)
+    text = html.escape(notification.text, quote=False)
     about = {
-        "node": notice.node,
-        "job_id": notice.job_id,
-        "project": notice.project,
-        "others": notice.others,
+        "node": notification.node,
+        "job_id": notification.job_id,
+        "project": notification.project,
+        "others": notification.others,
     }
-    body = json.dumps({"id": notice.id, "at": at, "event": notice.event, "text": text, **about})
+    body = json.dumps(
+        {"id": notification.id, "at": at, "event": notification.event, "text": text, **about}
+    )
     now = datetime.now(UTC)
     headers = {
         "content-type": "application/json",
-        "webhook-id": notice.message_id,
+        "webhook-id": notification.message_id,
         "webhook-timestamp": str(int(now.timestamp())),
     }
     if secret is not None:
-        headers["webhook-signature"] = Webhook(secret).sign(notice.message_id, now, body)
+        headers["webhook-signature"] = Webhook(secret).sign(notification.message_id, now, body)
     with httpx.stream("POST", url, content=body, headers=headers, timeout=TIMEOUT_S) as answer:
         if not answer.is_success:
             raise DeliveryError(
                 f"the receiver answered with status {answer.status_code}",
-                answer.status_code in BAD_NOTICE,
+                answer.status_code in BAD_NOTIFICATION,
             )
 
 
@@ -149,8 +151,8 @@ def _apprise(url: str) -> Any:
     return apprise.Apprise(service, asset=asset)
 
 
-def _notify(notice: Notification, url: str) -> None:
-    text = " ".join(notice.text.split())
+def _notify(notification: Notification, url: str) -> None:
+    text = " ".join(notification.text.split())
     if url_scheme(url) in MAIL:
         title = f"KeepStep: {text.partition('. See `')[0][:SUBJECT_CHARACTERS]}"
         body = text

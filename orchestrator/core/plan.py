@@ -227,7 +227,7 @@ def _apply_updates(
 ) -> ClusterView:
     """Return the world of the ``awake`` jobs after these steps.
 
-    An attempt that has just ended keeps its room until the next pass.
+    An attempt that has just ended keeps its capacity until the next pass.
     """
     changed = ((step.job, step.attempt) for step in steps.values() if step.changed)
     live = {

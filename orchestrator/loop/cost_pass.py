@@ -143,13 +143,13 @@ class CostPass:
             for reason, text in said
             if job_id and reason != Reason.COST_LIMIT_REACHED
         ]  # its state will say so
-        notices = [
+        notifications = [
             Notification(
                 now, _EVENTS.get(reason, reason), f"{text}.", job_id=job_id, project=project
             )
             for reason, text in said
         ]
-        saved = self._store.save(owner, new, events, notices, fence)
+        saved = self._store.save(owner, new, events, notifications, fence)
         if saved is None:
             return owner  # someone has just changed the limit
         log_events(*events)

@@ -47,7 +47,7 @@ REPORTS_S = 0.5  # passes that follow each other faster reuse the monitors' repo
 # An incident is read again for this long, because its blame may move to a node that turns out to be
 # lost.
 AMENDED_S = 120.0
-# At a time; long checks must leave room for those that jobs wait for.
+# At a time; long checks must leave capacity for those that jobs wait for.
 MAX_CALLS = 8
 MAX_LOAD_CHECKS = 4
 PARTNERS = 8  # offered to a network check
@@ -232,11 +232,11 @@ class NodePass:
             if len(running) >= MAX_CALLS:
                 return
             started = name in running or (name in self._calls and self._calls[name][0] == request)
-            no_room = (
+            is_at_capacity = (
                 records[name].is_held(busy)
                 or sum(map(_is_load, running.values())) >= MAX_LOAD_CHECKS
             )
-            if started or (_is_load(request) and no_room):
+            if started or (_is_load(request) and is_at_capacity):
                 continue
             idle = [
                 r.name

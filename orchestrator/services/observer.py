@@ -235,7 +235,7 @@ class LastReports:
             if key in folders and not (read.done() and read.exception())
         }
         for key in folders.keys() - reads.keys():
-            with suppress(TimeoutError):  # the next pass has room
+            with suppress(TimeoutError):  # the next pass has capacity
                 reads[key] = self._calls.begin(read_last_report, folders[key], *key)
         self._reads = reads
         return {

@@ -50,6 +50,8 @@ def answers_on(jobs: Sequence[Job], nodes: Sequence[NodeCapacity] | None, avoide
     return {one.id: answers[one.id] for one in jobs}
 
 
-def _node(room: NodeCapacity) -> Node:
-    total, free = room.total, room.free
-    return node(room.id, total[CPUS], int(total[GPUS]), total[MEMORY], free_cpus=free[CPUS], free_gpus=free[GPUS], labels=room.labels)
+def _node(capacity: NodeCapacity) -> Node:
+    total, free = capacity.total, capacity.free
+    return node(
+        capacity.id, total[CPUS], int(total[GPUS]), total[MEMORY], free_cpus=free[CPUS], free_gpus=free[GPUS], labels=capacity.labels
+    )

@@ -101,7 +101,7 @@ class SimAgent:
 
     index: int
     node_id: str
-    spec: GroupSpec  # with the lineup that it has adopted
+    spec: GroupSpec  # with the active nodes that it has adopted
     ready_at: float
     made_at: float | None = None  # when it first answers
     network_s: float = 2.5

@@ -113,7 +113,7 @@ class SimGroup:
 
     @property
     def agents(self) -> list[SimAgent]:
-        """Those of the lineup."""
+        """Those of the active nodes."""
         return [self.everyone[index] for index in self.group.spec.active_indexes] if self.everyone else []
 
     @property
@@ -328,7 +328,7 @@ class SimGroup:
             arrive(now)
 
     def _do(self, action: object, spec: GroupSpec, now: float) -> None:
-        """``spec`` has the lineup at the time of the order."""
+        """``spec`` has the active nodes at the time of the order."""
         reachable = [self.everyone[index] for index in spec.active_indexes if index in self.everyone and self.everyone[index].answers]
         match action:
             case StopRanks(generation):

@@ -72,7 +72,7 @@ def test_ranks_train_unseen_and_are_lost_with_their_agent(tmp_path: Path, allow:
     asyncio.run(story())
 
 
-def test_checkpoints_that_stop_send_a_notice(tmp_path: Path, allow: Allow, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoints_that_stop_send_a_notification(tmp_path: Path, allow: Allow, monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.workers.local_group import coordinated
 
     monkeypatch.setattr(overdue_saves, "STORAGE_GRACE_S", 0.0)

@@ -1,5 +1,5 @@
 """The files with frozen arrays, which the checkpoints of a job share: how we know that one is
-sound, and when it may go.
+valid, and when it may go.
 
 A damaged one ruins all checkpoints that need it. So each generation reads it once in full, and
 after that, every check reads the next slice. A note beside the file says how far the checks have

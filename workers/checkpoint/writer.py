@@ -395,7 +395,7 @@ def _write(
     node_index: int,
     meter: _ProgressMeter,
 ) -> list[FileEntry]:
-    """Write a file, and then its frozen file unless storage has a sound one.
+    """Write a file, and then its frozen file unless storage has a valid one.
 
     ``remove_unneeded`` relies on this order.
     """

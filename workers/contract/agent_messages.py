@@ -378,7 +378,7 @@ class LaunchOrder:
     store_secret: str = field(default="", repr=False)
     neighbors: tuple[PeerAddress, ...] = ()  # of the next and the previous node
     peers: tuple[str, ...] = ()  # "host:port" of each rank, if the strategy needs them
-    # The addresses of the lineup, which alone may connect; empty: as at the agent's last launch.
+    # Addresses of the active nodes, which alone may connect; empty: as at the agent's last launch.
     hosts: tuple[str, ...] = ()
     # The other nodes, in the order of the stripes that this one covers.
     parity_group: tuple[ParityMember, ...] = ()

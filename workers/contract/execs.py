@@ -8,7 +8,7 @@ from keepstep.protocol.messages import ExitCode
 
 # Of each stream in one message; Ray would move larger ones through its object store.
 CHUNK_BYTES = 32 * 1024
-WAIT_S = 1.0  # for output, or for room for input; then the call returns, and the client calls again
+WAIT_S = 1.0  # for output, or until input fits; then the call returns, and the client calls again
 
 
 @dataclass(frozen=True)

@@ -154,7 +154,7 @@ class GroupSpec:
     strategy: str | None
     command: tuple[str, ...]
     env: dict[str, str]
-    nodes: tuple[NodePlace, ...]  # the lineup: the nodes that train, in the order of their ranks
+    nodes: tuple[NodePlace, ...]  # the active nodes: those that train, in the order of their ranks
     resources: Resources
     bundle_url: str | None  # fsspec URL or path of the zip
     storage_url: str  # fsspec URL or path of the job's own folder
@@ -217,7 +217,7 @@ class GroupSpec:
 
     @property
     def training_nodes(self) -> int:
-        """Number of nodes with a training rank. They come first in the lineup."""
+        """Number of nodes with a training rank. They come first among the active nodes."""
         return math.ceil(self.world_size / self.resources.processes_per_node)
 
     @cached_property
@@ -227,7 +227,7 @@ class GroupSpec:
 
     @cached_property
     def active_nodes_hash(self) -> int:
-        """Names the lineup in a message of constant size.
+        """Names the active nodes in a message of constant size.
 
         Python hashes numbers alike in every process.
         """
@@ -235,7 +235,7 @@ class GroupSpec:
 
     @cached_property
     def positions(self) -> dict[int, int]:
-        """The position of each node in the lineup, by index."""
+        """The position of each node among the active nodes, by index."""
         return {index: position for position, index in enumerate(self.active_indexes)}
 
     def __getstate__(self) -> dict[str, object]:
@@ -252,7 +252,7 @@ class GroupSpec:
         return self.roles[rank] if self.roles else None
 
     def processes_on(self, index: int) -> tuple[int, ...]:
-        """Return all ranks of a node; none if it is not in the lineup."""
+        """Return all ranks of a node; none if it is not active."""
         if index not in self.positions:
             return ()
         first = self.positions[index] * self.resources.processes_per_node

@@ -304,7 +304,7 @@ class RankReport:
     has_left_trainer: bool = False
     is_unasked: bool = False  # a trainer's callback has joined the job, and not the script
     updates: CountedUpdates | None = None  # only for rank 0, while it reports no steps
-    finite_step: int | None = None  # the newest at which a sample of its weights was sound
+    finite_step: int | None = None  # the newest at which a sample of its weights was valid
     nan_step: int | None = None  # the first of the newest series in which it was NaN
 
     @property

@@ -43,10 +43,10 @@ class KeepState(AgentOrder[None]):
 
 @dataclass(frozen=True)
 class AdoptActiveNodes(AgentOrder[AgentStatus]):
-    """Take the node's place in a new lineup, unless ranks run.
+    """Take the node's place among the new active nodes, unless ranks run.
 
-    ``newcomers``: its nodes that were not in the group's first lineup.
-    ``stamp``: of the state that has this lineup.
+    ``newcomers``: those that were not active when the group started.
+    ``stamp``: of the state that has these active nodes.
     """
 
     stamp: tuple[int, int]

@@ -20,7 +20,7 @@ from keepstep.state.tree import StateError
 from workers.files.tree import TickCallback, read_unchanged, walk_files
 from workers.storage.folders import CHUNK, LocalFolder, open_folder
 
-FOLDER = "kernels"  # in the job's storage, with an archive for each position in the lineup
+FOLDER = "kernels"  # in the job's storage, with an archive for each position among the active nodes
 MAX_BYTES = 2 << 30  # a script with ever new shapes must not fill the storage
 # A compiler writes these in place, for its own CPU. PyTorch builds a missing one again.
 NATIVE = (".so", ".o", ".gch", ".pch")

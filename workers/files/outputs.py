@@ -99,18 +99,20 @@ def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
     output = OutputListing()
     # A path, and the links that lead to it.
     pending: list[tuple[str, tuple[str, ...]]] = [(top, ())]
-    room = MAX_FILES
+    files_left = MAX_FILES
     while pending:
         path, links = pending.pop()
         target = files.resolve(files.home / "work" / path)
         is_linked = target != f"work/{path}" or bool(links)
         output.has_links |= is_linked
         is_circular = any(is_below(link, str(target)) for link in links)
-        entries = {} if target is None or is_circular or room < 0 else dict(files.walk(target))
-        problem = _find_problem(path, entries, room)
+        entries = (
+            {} if target is None or is_circular or files_left < 0 else dict(files.walk(target))
+        )
+        problem = _find_problem(path, entries, files_left)
         if problem and not links:
             raise BadOutputError(f"outputs.{name}: {problem}")
-        room -= len(entries)
+        files_left -= len(entries)
         if problem or not entries:
             output.left_out.append(path)
             continue
@@ -125,8 +127,8 @@ def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
     return output
 
 
-def _find_problem(top: str, entries: dict[str, os.stat_result], room: int) -> str | None:
-    if len(entries) > room:
+def _find_problem(top: str, entries: dict[str, os.stat_result], files_left: int) -> str | None:
+    if len(entries) > files_left:
         return (
             f"{top} has {len(entries)} files; the limit is {MAX_FILES}. Pack them into an archive"
         )

@@ -45,13 +45,13 @@ TAIL_BYTES = 1 << 20  # compared while ranks run, because a log changes all the 
 EventCallback = Callable[[str, EventReason], None]
 
 
-def select_newest(files: Mapping[str, os.stat_result], room: int) -> list[str]:
-    """Return the newest files that fit into ``room`` bytes, the small ones first. PURE."""
+def select_newest(files: Mapping[str, os.stat_result], free_bytes: int) -> list[str]:
+    """Return the newest files that fit into ``free_bytes``, the small ones first. PURE."""
     chosen: list[str] = []
     for name in sorted(files, key=lambda name: -files[name].st_mtime_ns):
-        if files[name].st_size <= room and len(chosen) < MAX_FILES:
+        if files[name].st_size <= free_bytes and len(chosen) < MAX_FILES:
             chosen.append(name)
-            room -= files[name].st_size
+            free_bytes -= files[name].st_size
     return sorted(chosen, key=lambda name: max(SMALL_BYTES, files[name].st_size))
 
 

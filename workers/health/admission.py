@@ -120,9 +120,9 @@ def check_shared_memory() -> str:
         problem = ownership_problem(folder)
         if problem is not None:
             raise AdmissionError(*problem)
-    room = shutil.disk_usage("/dev/shm")
-    text = f"/dev/shm has {room.free / GIB:.1f} of {room.total / GIB:.1f} GiB free"
-    if room.total < MIN_SHM:
+    usage = shutil.disk_usage("/dev/shm")
+    text = f"/dev/shm has {usage.free / GIB:.1f} of {usage.total / GIB:.1f} GiB free"
+    if usage.total < MIN_SHM:
         enlarge = (
             "run `mount -o remount,size=50% /dev/shm`, or start the container with a larger "
             "--shm-size"
@@ -130,7 +130,7 @@ def check_shared_memory() -> str:
         raise AdmissionError(
             text, f"snapshots need 3 to 5 times a node's training state: {enlarge}"
         )
-    if room.free < room.total / 10:
+    if usage.free < usage.total / 10:
         raise AdmissionError(
             text,
             "find what fills it with `du -sh /dev/shm/*`; "

@@ -122,7 +122,7 @@ def rank_environment(
 ) -> dict[str, str]:
     """Return the variables that a rank gets in addition to the launcher's.
 
-    ``position``: of its node in the lineup.
+    ``position``: of its node among the active nodes.
     """
     rank = position * spec.resources.processes_per_node + local_rank
     config = _rank_config(spec, rank, local_rank, order, shm, staged)

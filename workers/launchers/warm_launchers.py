@@ -24,7 +24,7 @@ from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.frameworks.registry import base_framework
 from keepstep.launcher.container import KEEP_WHILE
 from keepstep.launcher.launcher import START_SCRIPT
-from keepstep.launcher.warm.imports import MARK_ROOM, MARK_ROOM_BYTES
+from keepstep.launcher.warm.imports import MARKS_CAPACITY, MARKS_VARIABLE
 from keepstep.launcher.warm.rules import STUCK_S, THREADS, find_refusal_reason, import_environment
 from keepstep.launcher.warm.warm_launcher import (
     CAREFUL,
@@ -194,7 +194,7 @@ class WarmLauncher:
         with open(self.home / LOG, "wb") as log, suspend_adoption():
             subprocess.run(
                 self.runtime.command(START_SCRIPT, "warm", str(self.home)),
-                env=env | {MARK_ROOM: " " * MARK_ROOM_BYTES},
+                env=env | {MARKS_VARIABLE: " " * MARKS_CAPACITY},
                 cwd=job.cwd if job else self.home / "work",
                 input=Path(job.config).read_bytes() if job else b"",
                 stdout=log,

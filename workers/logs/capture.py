@@ -158,15 +158,15 @@ class LogPump:
             if not all(moved):
                 time.sleep(FULL_QUEUE_PAUSE_S)
 
-    def _read_pipe(self, stream: _RankStream, limit: int, room: int) -> bool:
+    def _read_pipe(self, stream: _RankStream, limit: int, queue_capacity: int) -> bool:
         """Move up to ``limit`` bytes from the pipe to the queue.
 
-        Returns False if ``room`` bytes are queued and storage still responds.
+        Returns False if ``queue_capacity`` bytes are queued and storage still responds.
         """
         with stream.lock:
             moved = 0
             while stream.open and moved < limit:
-                full = stream.held >= room
+                full = stream.held >= queue_capacity
                 if full and not self._storage_stalls():
                     return False
                 try:

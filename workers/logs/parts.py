@@ -80,8 +80,8 @@ class LogParts:
         """Return the free bytes of the file system; a full part's size if it does not
         report them.
         """
-        room = os.fstatvfs(self._file)
-        return room.f_bavail * room.f_frsize if room.f_blocks else PART_BYTES
+        usage = os.fstatvfs(self._file)
+        return usage.f_bavail * usage.f_frsize if usage.f_blocks else PART_BYTES
 
     def _write(self, data: memoryview, at: int) -> int:
         try:

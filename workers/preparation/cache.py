@@ -54,7 +54,7 @@ class CacheEntry:
         os.close(self.lock)
 
     def discard(self) -> None:
-        """Close it, and make it the first to go when the cache needs room."""
+        """Close it, and make it the first to go when the cache needs space."""
         self.close()
         with contextlib.suppress(OSError):
             os.utime(f"{self.path}.complete", (0, 0))

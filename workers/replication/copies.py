@@ -1,8 +1,8 @@
 """Copies: the snapshots in a node's memory that are not in the slots of its ranks.
 
 A copy is the file ``copies-<step>/snap-<rank>-0``, in the format of a slot. It comes from the
-inbox, from a slot of an earlier lineup, or from another node for a resize. One with only the rank's
-own part is sparse. Copies are verified when they are used.
+inbox, from a slot of an earlier set of active nodes, or from another node for a resize. One with
+only the rank's own part is sparse. Copies are verified when they are used.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def list_copies(shm: Path) -> tuple[SnapshotCopy, ...]:
         h
         for path, h in headers
         if h
-        and h.sound
+        and h.valid
         and h.state in (COMPLETE, OWN_ONLY)
         and path == copy_path(shm, h.rank, h.step)
     ]

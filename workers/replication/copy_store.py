@@ -167,7 +167,7 @@ class CopyStore:
         step = offer.headers[0].step
         arriving = self._files.arriving_copy()
         kept = [held for held in self.list_steps() if not self._is_discarded(held, offer)][-1:]
-        self._require_room(offer, kept)
+        self._require_capacity(offer, kept)
         if kept and kept[0] >= step:
             return kept[0]
         self._recycle(kept)
@@ -188,7 +188,7 @@ class CopyStore:
         header = read_header(copy_path(self._shm, 0, step))
         return header is None or (header.generation < offer.generation and step > offer.restored)
 
-    def _require_room(self, offer: CopyOffer, kept: list[int]) -> None:
+    def _require_capacity(self, offer: CopyOffer, kept: list[int]) -> None:
         """Count both steps before the first is written.
 
         ``kept`` stays in any case, because the sender may die right now.

@@ -75,7 +75,7 @@ class FetchRequest:
     def is_in(self, header: SlotHeader) -> bool:
         identity = (header.step, header.world_size, header.rank)
         return (
-            header.sound
+            header.valid
             and header.state in (COMPLETE, OWN_ONLY)
             and identity == (self.step, self.world_size, self.rank)
         )
@@ -124,7 +124,7 @@ class SnapshotFetcher:
         sequence = (
             0
             if is_older
-            else max((header.sequence for header in known.values() if header.sound), default=0) + 1
+            else max((header.sequence for header in known.values() if header.valid), default=0) + 1
         )
         return self._complete(
             slot_path(self._shm, wanted.rank, min(slots, key=worth)), wanted, sequence
@@ -387,7 +387,7 @@ class _PartInFile:
                     self._missing.remove(at)
 
     def _describe(self, text: memoryview) -> bool:
-        """Accept the description if it is sound, and verify the blocks that the file has."""
+        """Accept the description if it is valid, and verify the blocks that the file has."""
         self._described = xxhash.xxh3_64_intdigest(text) == self._header.checksum(self.address.part)
         if self._described and not self._is_new:
             self._missing = {at for at in sorted(self._missing) if not self._has_block(at)}

@@ -64,7 +64,7 @@ class SnapshotInbox:
         """Read the stream of one rank to its end. Raises EOFError, OSError."""
         while (
             (header := parse_header(await reader.readexactly(PACKED_HEADER)))
-            and header.sound
+            and header.valid
             and header.own_bytes <= MAX_BYTES
         ):
             data = await reader.readexactly(header.own_bytes)
@@ -82,7 +82,7 @@ def read_backups(shm: Path, generation: int) -> list[tuple[SlotHeader, bytes]]:
         with contextlib.suppress(OSError):
             message = read_rank_file(path, PACKED_HEADER + MAX_BYTES)
             header = parse_header(message)
-            if header and header.sound and header.generation == generation:
+            if header and header.valid and header.generation == generation:
                 found.append((header, message[PACKED_HEADER : PACKED_HEADER + header.own_bytes]))
     return found
 

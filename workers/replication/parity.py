@@ -207,7 +207,7 @@ class ParityWriter:
         New pages are slow, and ranks skip snapshots during any long round but the first.
         """
         for other in self._files[local]:
-            # The next round reports a lack of room.
+            # The next round reports a lack of memory.
             with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
                 with self._lock:
                     self._check()

@@ -29,7 +29,7 @@ from workers.replication.channel import PeerChannel
 from workers.system.background import run_in_thread
 
 TOKEN_S = 10.0  # for a new connection to prove itself
-MAX_STRANGERS = 256  # connections that have not done so yet; the oldest one gives way
+MAX_UNTRUSTED_PEERS = 256  # connections that have not done so yet; the oldest one gives way
 BACKLOG = 4096  # the kernel answers the neighbors' probes even while this process is stalled
 ACCEPT_PAUSE_S = 0.1  # after an error such as too many open files
 
@@ -52,7 +52,7 @@ class PeerServer:
         self._stream = stream
         self._handlers: dict[type[Any], Callable[[Any, PeerChannel], None]] = {}
         self._callers: set[asyncio.Task[None]] = set()
-        self._strangers: dict[socket.socket, None] = {}  # oldest first
+        self._untrusted_peers: dict[socket.socket, None] = {}  # oldest first
 
     def handle(self, kind: type[T], handler: Callable[[T, PeerChannel], None]) -> None:
         """Answer the requests of a dataclass ``kind``, in a thread.
@@ -95,16 +95,16 @@ class PeerServer:
 
     async def _is_rank(self, connection: socket.socket) -> bool:
         """Return whether the caller is a rank or an agent. Raises OSError if it is neither."""
-        if len(self._strangers) >= MAX_STRANGERS:
-            del self._strangers[oldest := next(iter(self._strangers))]
+        if len(self._untrusted_peers) >= MAX_UNTRUSTED_PEERS:
+            del self._untrusted_peers[oldest := next(iter(self._untrusted_peers))]
             with contextlib.suppress(OSError):
                 oldest.shutdown(socket.SHUT_RDWR)
-        self._strangers[connection] = None
+        self._untrusted_peers[connection] = None
         try:
             async with asyncio.timeout(TOKEN_S):
                 return await _challenge_caller(connection, self.address.token) == RANK_GREETING
         finally:
-            self._strangers.pop(connection, None)
+            self._untrusted_peers.pop(connection, None)
 
     def _answer(self, channel: PeerChannel) -> None:
         with contextlib.closing(channel), contextlib.suppress(ConnectionError, StateError):

@@ -35,7 +35,7 @@ FORGIVEN = 0.25  # misses, by each round that succeeds
 
 
 def parent_of(position: int) -> int:
-    """Positions count in the lineup. The first node is the root, and has no parent."""
+    """Positions count among the active nodes. The first node is the root, and has no parent."""
     return (position - 1) // FAN_OUT
 
 

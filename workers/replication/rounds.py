@@ -275,10 +275,10 @@ class RoundRunner:
         self._ended.wait(RETRY_PARITY_S if call.attempt > 1 else 0)
         with self._protecting:
             parity.free_removed()
-            self._check_room(call.verdict.agreed)
+            self._check_capacity(call.verdict.agreed)
             parity.protect(call.verdict.agreed)
 
-    def _check_room(self, step: int) -> None:
+    def _check_capacity(self, step: int) -> None:
         """Count both steps of parity before the first is written.
 
         We assume that the group's other nodes have as much state as this one.

@@ -129,7 +129,7 @@ class MemorySource:
                 header = parse_header(file.read(PACKED_HEADER))
                 if (
                     header
-                    and header.sound
+                    and header.valid
                     and header.state in states
                     and (header.step, header.world_size, header.rank) == wanted
                 ):

@@ -223,8 +223,8 @@ class LocalFolder:
                 ),
             )
         info = os.fstat(file.fileno())
-        room = os.fstatvfs(file.fileno())
-        if info.st_size > room.f_blocks * room.f_frsize > 0:
+        usage = os.fstatvfs(file.fileno())
+        if info.st_size > usage.f_blocks * usage.f_frsize > 0:
             file.close()
             raise Untrusted(
                 f"{self._path / name} claims {info.st_size} bytes, more than its file system holds"

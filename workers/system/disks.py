@@ -1,4 +1,4 @@
-"""Check whether a rank's folders have room.
+"""Check whether a rank's folders have free space.
 
 We ask the file system, because an error number may come from elsewhere or get lost. Invariant: a
 file system that does not answer costs at most ANSWER_S.
@@ -19,8 +19,8 @@ _looks = BoundedExecutor()
 
 
 def describe_full_disks(folders: Iterable[str]) -> str | None:
-    """Which of these folders has no room left, with the numbers, as a part of a sentence; None: all
-    have some, or did not answer.
+    """Which of these folders has no space left, with the numbers, as a part of a sentence; None:
+    all have some, or did not answer.
     """
     found: list[str] = []
     with contextlib.suppress(TimeoutError):

@@ -19,7 +19,7 @@ from keepstep.protocol.node_files import write_atomically
 
 # All but the owner; all but the owner and the group.
 OTHERS = 0o077
-STRANGERS = 0o007
+WORLD = 0o007
 ROOTS_PREFIX = "keepstep-0"  # of root's folders in /dev/shm, /tmp and /var/tmp
 CLAIM_TRIES = 100
 SQUASHED_ROOT = 65534  # whom NFS makes the owner of root's files
@@ -251,7 +251,7 @@ def remove_own(path: Path) -> None:
 def is_accessible(path: Path, to: int = OTHERS) -> bool:
     """Return whether other users can reach ``path`` and have any permission on it.
 
-    ``to``: OTHERS or STRANGERS.
+    ``to``: OTHERS or WORLD.
     """
     path = path.resolve()
     return bool(path.stat().st_mode & to) and all(
@@ -268,4 +268,4 @@ def find_unsafe_parent(path: Path) -> Path | None:
         for above in path.resolve().parents
         if above.stat().st_mode & (0o002 | stat.S_ISVTX) == 0o002
     )
-    return next((above for above in writable if is_accessible(above, STRANGERS)), None)
+    return next((above for above in writable if is_accessible(above, WORLD)), None)

@@ -134,13 +134,13 @@ def judge_machine(
         )
 
 
-def choose_state_bytes(gpus: Sequence[DetectedGpu], room: int) -> int:
+def choose_state_bytes(gpus: Sequence[DetectedGpu], free_bytes: int) -> int:
     """Return the size of the training state.
 
-    ``room``: free bytes in shared memory and on disk. Both hold several copies.
+    ``free_bytes``: in shared memory and on disk. Both hold several copies.
     """
     return max(
-        8 * MIB, min(len(gpus) * GIB, 4 * GIB, room // 8, *(gpu.memory // 6 for gpu in gpus))
+        8 * MIB, min(len(gpus) * GIB, 4 * GIB, free_bytes // 8, *(gpu.memory // 6 for gpu in gpus))
     )
 
 

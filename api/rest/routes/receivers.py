@@ -1,4 +1,4 @@
-"""The targets of notices: webhooks, mail and chat."""
+"""The targets of notifications: webhooks, mail and chat."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class TargetRequest(BaseModel):
         Field(description=f"{NAME_RULE}.")
     )
     project: ProjectOrWildcard = Field(
-        description=f"The project whose notices it gets: `*` for all, or {NAME_RULE}."
+        description=f"The project whose notifications it gets: `*` for all, or {NAME_RULE}."
     )
     url: str = Field(
         description=(
@@ -81,7 +81,7 @@ def _serialize_receiver(target: NotificationReceiver, waiting: int) -> schemas.T
     )
 
 
-@router.get("/targets", summary="List the targets of notices")
+@router.get("/targets", summary="List the targets of notifications")
 def targets(
     here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Target]:
@@ -123,7 +123,7 @@ def change_target(
     name: ReceiverNameParam,
     asked: Annotated[TargetChange, Depends(json_body(TargetChange))],
 ) -> schemas.Target:
-    """Notices that wait already are still sent.
+    """Notifications that wait already are still sent.
 
     To change the URL or the project, remove the target and add it again.
     """
@@ -133,7 +133,7 @@ def change_target(
 
 @router.post(
     "/targets/{name}/test",
-    summary="Send a test notice",
+    summary="Send a test notification",
     responses=error_responses(404, 413),
     dependencies=[no_fields],
 )
@@ -153,5 +153,5 @@ def test_target(here: ServerContext, name: ReceiverNameParam) -> schemas.TargetT
     responses=error_responses(404, 409),
 )
 def remove_target(here: ServerContext, name: ReceiverNameParam) -> None:
-    """Also removes the notices that wait for it."""
+    """Also removes the notifications that wait for it."""
     here.targets.remove(name)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from keepstep.schemas import Target
 
 target = typer.Typer(
-    help="Send notices to webhooks, mail and chat. Only for operators.",
+    help="Send notifications to webhooks, mail and chat. Only for operators.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -28,14 +28,14 @@ EVENT = "An event that it gets, such as JobFailed, or all. Repeat it for more."
 def add_target(
     name: ReceiverArgument,
     project: Annotated[
-        str, typer.Option(help="The project whose notices it gets, or '*' for all.")
+        str, typer.Option(help="The project whose notifications it gets, or '*' for all.")
     ],
     event: Annotated[list[str] | None, typer.Option(help=f"{EVENT} Default: all.")] = None,
     reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Add a webhook, a mailbox or a chat that gets notices.
+    """Add a webhook, a mailbox or a chat that gets notifications.
 
     It asks for the URL, or reads it from standard input, because other users could read an
     argument. For a webhook, it prints the signing secret, this one time.
@@ -97,7 +97,7 @@ def send_test(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Send a test notice. The exit code is 1 if the receiver does not accept it."""
+    """Send a test notification. The exit code is 1 if the receiver does not accept it."""
     result = connect(state_dir, reason).test_target(name)
     if as_json:
         show.print_json(result)
@@ -118,7 +118,7 @@ def remove_target(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Remove a target, and the notices that wait for it."""
+    """Remove a target, and the notifications that wait for it."""
     connect(state_dir, reason).remove_target(name)
     if as_json:
         show.print_json({"message": f"Target {name} is removed."})

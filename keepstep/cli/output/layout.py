@@ -51,19 +51,19 @@ def choose_columns(
     """Return the positions of the columns that let each row fit on one line.
 
     ``optional`` columns are added in that order, if they have
-    room. Returns all columns if even the others do not fit.
+    space. Returns all columns if even the others do not fit.
     """
     widths = {
         name: GAP + max(map(cell_len, cells))
         for name, *cells in zip(columns, columns, *rows, strict=True)
     }
     kept = {name for name in columns if name not in optional}
-    if width is None or (room := width + GAP - sum(widths[name] for name in kept)) < 0:
+    if width is None or (free_width := width + GAP - sum(widths[name] for name in kept)) < 0:
         return [*range(len(columns))]
     for name in optional:
-        if name in widths and widths[name] <= room:
+        if name in widths and widths[name] <= free_width:
             kept.add(name)
-            room -= widths[name]
+            free_width -= widths[name]
     return [at for at, name in enumerate(columns) if name in kept]
 
 

@@ -139,9 +139,9 @@ def print_facts(pairs: Iterable[tuple[str, Any]]) -> None:
     width = _width(sys.stdout)
     for name, text in known:
         beside = width is None or longest_word_width([text]) <= width - longest
-        room = width and width - (longest if beside else INDENT)
+        free_width = width and width - (longest if beside else INDENT)
         indent = longest if beside else INDENT
-        first, *rest = wrap_text(text, room) if beside else ["", *wrap_text(text, room)]
+        first, *rest = wrap_text(text, free_width) if beside else ["", *wrap_text(text, free_width)]
         _print(
             [
                 [(name.ljust(longest), "bold"), (first, _style(text))],

@@ -1,4 +1,4 @@
-"""The client's methods for the targets of notices."""
+"""The client's methods for the targets of notifications."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class ReceiverClient(BaseClient):
     def add_target(
         self, name: str, project: str, url: str, events: Sequence[str] = ()
     ) -> NewTarget:
-        """Send the notices of a project, or of all ("*"), to ``url``.
+        """Send the notifications of a project, or of all ("*"), to ``url``.
 
         No ``events``: all. The answer has a webhook's signing secret.
         """
@@ -42,7 +42,7 @@ class ReceiverClient(BaseClient):
         )
 
     def test_target(self, name: str) -> TargetTest:
-        """Send a test notice, and return whether the receiver accepted it."""
+        """Send a test notification, and return whether the receiver accepted it."""
         return cast("TargetTest", self._server.post(f"{resource_path('targets', name)}/test"))
 
     def remove_target(self, name: str) -> None:

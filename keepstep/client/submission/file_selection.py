@@ -82,10 +82,10 @@ class FolderSurvey:
         largest as fit.
         """
         kept: dict[str, str] = {}
-        room = NAMED_BYTES
+        bytes_left = NAMED_BYTES
         for item in self.left_out[:NAMED]:
-            room -= len(item.name) + len(item.rule)
-            if room < 0:
+            bytes_left -= len(item.name) + len(item.rule)
+            if bytes_left < 0:
                 break
             if _can_be_packed(item.name):
                 kept[item.name] = item.rule

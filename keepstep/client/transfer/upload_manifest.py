@@ -143,18 +143,18 @@ def check_paths(files: Mapping[str, object]) -> None:
 def split_into_parts(files: dict[str, int], part_bytes: int) -> Iterator[list[FileSpan]]:
     """Yield the pieces of files that make up each part."""
     spans: list[FileSpan] = []
-    room = part_bytes
+    bytes_left = part_bytes
     for path, size in files.items():
         offset = 0
         while offset < size:
-            length = min(room, size - offset)
+            length = min(bytes_left, size - offset)
             spans.append((path, offset, length))
             offset = offset + length
-            room = room - length
-            if not room:
+            bytes_left = bytes_left - length
+            if not bytes_left:
                 yield spans
                 spans = []
-                room = part_bytes
+                bytes_left = part_bytes
     if spans:
         yield spans
 

@@ -1,7 +1,7 @@
 """A store for ``agreement`` that needs no framework.
 
 Only rank 0 writes. It sends its newest values to anyone who connects, and reads nothing from them.
-So the port needs no login: a stranger learns a few step numbers and can change nothing.
+So the port needs no login: an untrusted peer learns a few step numbers and can change nothing.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tells a job's own connections from those of strangers, because the frameworks have no login.
+"""Tells a job's own connections from those of untrusted peers, because frameworks have no login.
 
 A connection from this machine must belong to the job's user. One from another machine must come
 from a node of the job, where we cannot see the user. The agent lists these nodes, and the networks
@@ -30,7 +30,7 @@ from keepstep.system.tcp_sockets import (
 )
 
 TRUSTED_NETWORKS = "KEEPSTEP_TRUSTED_NETWORKS"
-MAX_NOTES = 8  # per node, so that a stranger with many addresses cannot flood the events
+MAX_NOTES = 8  # per node, so that an untrusted peer with many addresses cannot flood the events
 
 
 def set_trusted_peers(shm: Path, hosts: Iterable[str], networks: str) -> None:
@@ -87,7 +87,7 @@ def _is_trusted(shm: Path, address: IpAddress, is_local: bool) -> bool:
 
 
 def report_untrusted_peer(shm: Path, rank: int, who: str, port: str, outcome: str) -> None:
-    """Leave a note about a result of ``describe_untrusted_peer``, once for each stranger and
+    """Leave a note about a result of ``describe_untrusted_peer``, once for each untrusted peer and
     ``port``, which is its name for people.
     """
     if (
@@ -111,7 +111,7 @@ def report_untrusted_peer(shm: Path, rank: int, who: str, port: str, outcome: st
 @contextlib.contextmanager
 def cut_untrusted_peers(port: str) -> Iterator[None]:
     """Let a library open ports and meet the other ranks there, then cut all connections that
-    strangers have made to these ports.
+    untrusted peers have made to these ports.
 
     If one has taken the place of a rank, the first collective fails, and the job restarts. Does
     nothing outside of a job.
@@ -147,12 +147,12 @@ def _peer(one: socket.socket) -> object:
 def _cut(local: object, remote: object) -> None:
     for one in iter_own_sockets():
         if (one.getsockname(), _peer(one)) == (local, remote):
-            with contextlib.suppress(OSError):  # the stranger has just reset it
+            with contextlib.suppress(OSError):  # the untrusted peer has just reset it
                 one.shutdown(socket.SHUT_RDWR)
 
 
 def report_untrusted_peers_at(shm: Path, ranks_by_port: dict[int, int]) -> None:
-    """Report strangers that are connected to these ports of other processes now."""
+    """Report untrusted peers that are connected to these ports of other processes now."""
     for one in iter_tcp_sockets():
         rank = (
             ranks_by_port.get(one.local[1])

@@ -40,7 +40,7 @@ class VariableExpansion:
         self.values: dict[str, str] = {}
         self.problems: dict[str, str] = {}
         self._base = base
-        self._room = MAX_INSERTED
+        self._bytes_left = MAX_INSERTED
         for name in _sort_by_use(of_job):
             self.values[name] = self._expand(name, of_job[name])
 
@@ -58,10 +58,10 @@ class VariableExpansion:
             if name != owner and not found["operator"]:  # `src:$PYTHONPATH` is right in any case
                 self.problems[owner] = _UNSET.format(owner)
             return ""
-        if len(value) > self._room:
+        if len(value) > self._bytes_left:
             self.problems[owner] = _TOO_LONG.format(owner)
             return found[0]
-        self._room -= len(value)
+        self._bytes_left -= len(value)
         return value
 
 

@@ -36,7 +36,7 @@ class CompilationCache:
         self._max_bytes = max_bytes
         self._writers = writers
         # This process's share of the bytes that were free at its first write.
-        self._room: int | None = None
+        self._bytes_left: int | None = None
 
     def get(self, key: str) -> bytes | None:
         """Return an entry; None if it is missing or damaged."""
@@ -51,18 +51,18 @@ class CompilationCache:
         """Add or replace an entry, unless the cache is full. Raises OSError."""
         value = _checksum(value) + value
         self._path.mkdir(exist_ok=True)
-        if self._room is None:
+        if self._bytes_left is None:
             free = self._max_bytes
             for path in self._path.iterdir():
                 with contextlib.suppress(FileNotFoundError):  # another rank has just renamed it
                     free -= path.stat().st_size
-            self._room = free // self._writers
-        if len(value) > self._room:
+            self._bytes_left = free // self._writers
+        if len(value) > self._bytes_left:
             return
         partial = self._path / f".{uuid.uuid4().hex}"
         try:
             write_atomically(self._path / key, value, draft=partial)
-            self._room -= len(value)
+            self._bytes_left -= len(value)
         finally:
             partial.unlink(missing_ok=True)
 

@@ -50,9 +50,9 @@ from keepstep.launcher.warm.rules import (
 from keepstep.protocol.messages import LauncherConfig, Ready
 
 # /proc/<pid>/environ shows the memory that held the environment at the last exec. This variable
-# reserves room there for a job's marks.
-MARK_ROOM = "KEEPSTEP_ROOM_FOR_MARKS"
-MARK_ROOM_BYTES = 1024
+# reserves space there for a job's marks.
+MARKS_VARIABLE = "KEEPSTEP_ROOM_FOR_MARKS"
+MARKS_CAPACITY = 1024
 _TRACER = "KEEPSTEP_IMPORTING"  # set during the imports, so that we find copies of the environment
 _OPENBLAS = [
     f"{prefix}openblas_set_num_threads{suffix}"
@@ -164,7 +164,7 @@ class WarmImports:
             place for place in paths.places if not any(place[0] is record for record in records)
         ]
         names = (
-            self.first_job.environment.keys() - {MARK_ROOM, CONTAINER_VARIABLES}
+            self.first_job.environment.keys() - {MARKS_VARIABLE, CONTAINER_VARIABLES}
             if self.first_job
             else set()
         )
@@ -292,10 +292,8 @@ class WarmImports:
         address = self._proc_environment
         for entry in Path("/proc/self/environ").read_bytes().split(b"\0"):
             name, _, value = os.fsdecode(entry).partition("=")
-            if name == MARK_ROOM:
-                ctypes.memmove(
-                    address + len(name) + 1, marks.rjust(MARK_ROOM_BYTES), MARK_ROOM_BYTES
-                )
+            if name == MARKS_VARIABLE:
+                ctypes.memmove(address + len(name) + 1, marks.rjust(MARKS_CAPACITY), MARKS_CAPACITY)
             elif env.get(name) != value and name not in MAY_DIFFER:
                 # Readers stop at an empty entry.
                 ctypes.memmove(address, b"_=".ljust(len(entry)), len(entry))
@@ -366,8 +364,8 @@ def _locate_proc_environment() -> int:
     getenv = ctypes.CDLL(None).getenv
     getenv.restype = ctypes.c_void_p
     shown = Path("/proc/self/environ").read_bytes()
-    key = f"{MARK_ROOM}=".encode()
-    start = int(getenv(MARK_ROOM.encode())) - shown.index(key) - len(key)
+    key = f"{MARKS_VARIABLE}=".encode()
+    start = int(getenv(MARKS_VARIABLE.encode())) - shown.index(key) - len(key)
     if ctypes.string_at(start, len(shown)) != shown:
         raise OSError("a site hook has moved the environment")
     return start

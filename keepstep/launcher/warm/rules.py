@@ -46,7 +46,7 @@ LEAST_BUDGET_BYTES = 4 * 2**30
 STUCK_S = 600.0  # for an import
 QUIET_CPU_PERCENT = 50
 # In use.
-ROOMY_MEMORY_PERCENT = 75
+AMPLE_MEMORY_PERCENT = 75
 SHORT_MEMORY_PERCENT = 90
 
 
@@ -169,7 +169,7 @@ def choose_launchers_to_end(
     """
     if memory_percent >= SHORT_MEMORY_PERCENT:
         return list(running)
-    room = max(LEAST_BUDGET_BYTES, BUDGET_SHARE * machine_bytes)
+    bytes_left = max(LEAST_BUDGET_BYTES, BUDGET_SHARE * machine_bytes)
     ended = []
     used = Counter[int]()
     for one in running:
@@ -178,10 +178,14 @@ def choose_launchers_to_end(
     for one in sorted(
         running, key=lambda one: (-used[one.uid], one.importing_s > 0, one.used_at), reverse=True
     ):
-        if one.framework not in allowed or one.importing_s > STUCK_S or one.resident_bytes > room:
+        if (
+            one.framework not in allowed
+            or one.importing_s > STUCK_S
+            or one.resident_bytes > bytes_left
+        ):
             ended.append(one)
         else:
-            room -= one.resident_bytes
+            bytes_left -= one.resident_bytes
     return ended
 
 
@@ -199,7 +203,7 @@ def choose_framework_to_warm(
     if (
         has_jobs
         or cpu_percent >= QUIET_CPU_PERCENT
-        or memory_percent >= ROOMY_MEMORY_PERCENT
+        or memory_percent >= AMPLE_MEMORY_PERCENT
         or not all(ready.values())
     ):
         return None

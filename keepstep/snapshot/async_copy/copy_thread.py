@@ -34,7 +34,7 @@ class CopyThread(threading.Thread):
     """Runs one flight after another.
 
     Starting a thread for each would stall training until that thread has had a core and the GIL.
-    Raises RuntimeError if the process has no room for it.
+    Raises RuntimeError if the process has no memory for it.
     """
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class CopyThread(threading.Thread):
 class AsyncCopy:
     """Create it on the training thread, under ``no_grad``.
 
-    Raises RuntimeError if the device has no room for it. The thread calls ``commit`` for a good
+    Raises RuntimeError if the device has no memory for it. The thread calls ``commit`` for a good
     copy. Otherwise it sets ``changed`` to the path of a tensor, or ``error``. ``stall_s`` is the
     time that training has lost on the host, and ``backlog_s`` the time that the host has waited for
     the device.

@@ -20,7 +20,7 @@ from keepstep.snapshot.formats.layout import ALIGN, plan_layout
 from keepstep.state.tree import LeafSpec, StateError
 
 INDEX = "keepstep:index"  # its key in the safetensors file
-# Room for it in the header, whose size must not depend on the size of the index.
+# Space for it in the header, whose size must not depend on the size of the index.
 _ENTRY_BYTES = 2 * ALIGN
 
 

@@ -86,7 +86,7 @@ class SlotHeader:
     """``*_arrays`` and ``*_text`` are the sizes in bytes of the safetensors images and
     descriptions.
 
-    ``sequence`` grows with each snapshot of the rank, across generations. ``sound`` means that the
+    ``sequence`` grows with each snapshot of the rank, across generations. ``valid`` means that the
     header matches its checksum, which covers everything except ``state`` and ``pinned``. ``large``:
     the snapshot is safe only after a round of the agents, because it was copied in the background
     or its own part is too large to send to the neighbor.
@@ -106,11 +106,11 @@ class SlotHeader:
     shared_xxh3: int
     own_xxh3: int
     large: bool = False
-    sound: bool = True
+    valid: bool = True
 
     @property
     def complete(self) -> bool:
-        return self.state == COMPLETE and self.sound
+        return self.state == COMPLETE and self.valid
 
     @property
     def end(self) -> int:
@@ -309,7 +309,7 @@ def list_snapshots(
     found = []
     for rank, slot, path, header in iter_headers(shm, ranks):
         if header.state == COMPLETE:
-            verified = not header.sound or (verify(header) if callable(verify) else verify)
+            verified = not header.valid or (verify(header) if callable(verify) else verify)
             shared, own = _verify_sections(path, header) if verified else (None, None)
             problem = "; ".join(dict.fromkeys(p for p in (shared, own) if p)) or None
             valid = (shared is None, own is None)
@@ -334,7 +334,7 @@ def discard_newer(shm: Path, ranks: Sequence[int], step: int) -> None:
     Call it while no rank runs, before a generation restores ``step``.
     """
     for _, _, path, header in iter_headers(shm, ranks):
-        if header.step > step or header.state == WRITING or not header.sound:
+        if header.step > step or header.state == WRITING or not header.valid:
             _write_word(path, AT_STATE, INVALID)
             _write_word(path, AT_PINNED, 0)
 
@@ -404,7 +404,7 @@ def read_frozen_paths(shm: Path, rank: int, step: int) -> frozenset[str]:
 
 
 def iter_headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Path, SlotHeader]]:
-    """Yield (rank, slot, file, header). A file that belongs to another rank is not sound."""
+    """Yield (rank, slot, file, header). A file that belongs to another rank is not valid."""
     for rank in ranks:
         for slot in range(SLOTS):
             path = slot_path(shm, rank, slot)
@@ -414,7 +414,7 @@ def iter_headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Pa
                     rank,
                     slot,
                     path,
-                    header if header.rank == rank else replace(header, sound=False),
+                    header if header.rank == rank else replace(header, valid=False),
                 )
 
 
@@ -423,13 +423,13 @@ def _verify_sections(path: Path, header: SlotHeader) -> tuple[str | None, str | 
 
     Return the problems of (the shared part, the own part), or None for each.
     """
-    if not header.sound:
+    if not header.valid:
         return (
             f"{path.name}: the header has a wrong checksum or rank, so the file was changed",
         ) * 2
     try:
         with map_slot(path, header) as data:
-            sound = [
+            valid = [
                 view_slot(header, data).part(part).matches_checksum(header.checksum(part))
                 for part in SectionKind
             ]
@@ -442,7 +442,7 @@ def _verify_sections(path: Path, header: SlotHeader) -> tuple[str | None, str | 
             f"{path.name}: wrong checksum in the {part} part of step {header.step}, "
             "so its bytes were changed"
         )
-        for part, good in zip(SectionKind, sound, strict=True)
+        for part, good in zip(SectionKind, valid, strict=True)
     )
     return shared, own
 

@@ -42,7 +42,7 @@ def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, Sl
     held = NodeFiles(shm).held(folder)
     paths = {path.name: path for place in (held, shm / folder) for path in sorted(place.glob("*"))}
     found = {
-        path: header for path in paths.values() if (header := read_header(path)) and header.sound
+        path: header for path in paths.values() if (header := read_header(path)) and header.valid
     }
     return {
         path: each

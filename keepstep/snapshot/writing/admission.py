@@ -52,7 +52,7 @@ def count_fitting_slots(shm: Path, size: int, local_ranks: int) -> int:
 
 
 def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> None:
-    """Raise StateError unless ``parity`` more bytes leave room for two slots per rank.
+    """Raise StateError unless ``parity`` more bytes leave memory for two slots per rank.
 
     ``sizes``: the bytes of a slot, by rank. Without a second slot, any failure would go back to a
     checkpoint. Without parity, only the loss of a node does.

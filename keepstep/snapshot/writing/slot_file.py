@@ -29,7 +29,7 @@ from keepstep.snapshot.transfer.host_copy import ArrayCopier
 from keepstep.snapshot.writing.plan import SlotPlan
 from keepstep.system.free_memory import MARGIN, free_bytes
 
-SPARE = 64 * 1024  # bytes; room for a growing description
+SPARE = 64 * 1024  # bytes; space for a growing description
 _WORD = struct.Struct("<I")
 _WORDS = struct.Struct("<II")  # state and pinned
 
@@ -56,7 +56,7 @@ class SlotFile:
     def recreate(self) -> None:
         """Copy a removed slot into a new file.
 
-        Give it up if it was never mapped, or if memory has no room for both. Raises OSError.
+        Give it up if it was never mapped, or if memory is too small for both. Raises OSError.
         """
         old = self.memory
         size = self.capacity
@@ -201,7 +201,7 @@ class SlotFile:
 
 
 def padded_size(size: int) -> int:
-    """Return ``size`` plus room for a growing description, rounded up to whole pages, in bytes."""
+    """Return ``size`` plus space for a growing description, rounded up to whole pages, in bytes."""
     return -(-(size + SPARE) // mmap.PAGESIZE) * mmap.PAGESIZE
 
 

@@ -84,7 +84,7 @@ class SnapshotWriter:
         self._third = ThirdSlotAllocator(self._slots)
         self._devices: set[Any] | None = None  # of the newest snapshot, if that was large
         self._sequence = max(
-            (slot.header.sequence for slot in self._slots if slot.header.sound), default=0
+            (slot.header.sequence for slot in self._slots if slot.header.valid), default=0
         )
         self._plan: SlotPlan | None = None
         self._frozen = FrozenArrayDetector(read_frozen_paths(shm, place.rank, restored))
@@ -124,7 +124,7 @@ class SnapshotWriter:
             return
         # The cleaner is still at work, so the next step tries again.
         with contextlib.suppress(OSError):
-            # Without room, the oldest makes some.
+            # If memory is short, the oldest frees some.
             for slot in sorted(self._slots, key=lambda slot: slot.header.sequence):
                 if slot.is_removed:
                     slot.recreate()
@@ -169,8 +169,8 @@ class SnapshotWriter:
     def accepts_snapshot(self, step: int, pin: bool, is_last: bool = False) -> bool:
         """Whether a snapshot of ``step`` is of use and has a slot.
 
-        A last snapshot, or a checkpoint's without room for a third slot, may wait until a round has
-        compared the ranks' steps.
+        A last snapshot, or a checkpoint's without memory for a third slot, may wait until a round
+        has compared the ranks' steps.
         """
         verdict = self.verdict()
         if verdict is None or self.limit < 2:
@@ -267,7 +267,7 @@ class SnapshotWriter:
         self.bytes_written = draft.written
 
     def _admit(self, size: int) -> None:
-        """Check for room before creating or growing a slot, and free slots that no longer fit."""
+        """Check capacity before creating or growing a slot, and free slots that no longer fit."""
         self.size = size
         newest = self._newest()
         # However full memory gets, it can reuse that.
@@ -314,7 +314,7 @@ class SnapshotWriter:
             with contextlib.suppress(OSError):
                 self.limit = max(
                     made, count_fitting_slots(self._shm, self.size, self._place.local_world_size)
-                )  # parity has its room by now
+                )  # parity has its memory by now
             if self.limit == SLOTS:
                 self._third.create(self.size - SPARE, self._plan, self._devices)
 
@@ -323,7 +323,7 @@ class SnapshotWriter:
         self._third.wait()
 
     def readmit(self) -> None:
-        """Make the next ``write`` look for room again."""
+        """Make the next ``write`` look for free memory again."""
         self.size = 0
         self.limit = SLOTS
 

@@ -151,7 +151,7 @@ class SqlStore(JobQueries):
         self.sets = SqlExperiments(engine)
         self.limits = SqlCostLimits(engine)
         self.references = SqlReferences(engine)
-        self.people = SqlAccounts(engine)
+        self.accounts = SqlAccounts(engine)
         self.projects = SqlProjects(engine)
         self.audit = SqlAudit(engine)
 

@@ -392,8 +392,8 @@ NODE_EVENTS = Table(
     sqlite_autoincrement=True,
 )
 
-# New notices, until the leader hands them to their targets.
-NOTICES = Table(
+# New notifications, until the leader hands them to their targets.
+NOTIFICATIONS = Table(
     "notices",
     METADATA,
     _row_id(),
@@ -424,7 +424,7 @@ TARGETS = Table(
     sqlite_autoincrement=True,
 )
 
-# The notices that a target has not received yet. They keep their ids.
+# The notifications that a target has not received yet. They keep their ids.
 DELIVERIES = Table(
     "deliveries",
     METADATA,

@@ -14,7 +14,7 @@ from orchestrator.adapters.storage.location_check import MARKS
 from orchestrator.core.access.isolation import IsolationSupport
 from workers.storage.folders import local_path
 from workers.system.private_files import (
-    STRANGERS,
+    WORLD,
     ensure_mode,
     is_accessible,
     is_own_folder,
@@ -109,7 +109,7 @@ def find_access_problem(url: str) -> tuple[str, str] | None:
 
 
 def _find_write_exposure(home: Path) -> tuple[str, str] | None:
-    if not home.is_dir() or not home.stat().st_mode & 0o002 or not is_accessible(home, STRANGERS):
+    if not home.is_dir() or not home.stat().st_mode & 0o002 or not is_accessible(home, WORLD):
         return None
     own = f"set KEEPSTEP_STORAGE={home / 'keepstep'}, which KeepStep creates with private access"
     return (
@@ -120,6 +120,6 @@ def _find_write_exposure(home: Path) -> tuple[str, str] | None:
 
 def _find_read_exposure(home: Path) -> tuple[str, str] | None:
     for folder in (home / name for name in FOLDERS):
-        if folder.is_dir() and is_accessible(folder, STRANGERS) and not _is_passage(folder):
+        if folder.is_dir() and is_accessible(folder, WORLD) and not _is_passage(folder):
             return f"every user of this machine can read {folder}", f"run `chmod o= {folder}`"
     return None

@@ -85,7 +85,7 @@ class StoredCheckpoints:
         problem = self._answer(
             lambda: catalog.verify_checkpoint(url, scan=True), self._verifications
         )
-        # Its bytes could not be read, so they may be sound.
+        # Its bytes could not be read, so they may be valid.
         if problem is not None and problem.why is not RestoreRejection.DAMAGED:
             raise Unavailable(f"{url}: {problem}")
         return problem.text if problem is not None else None

@@ -112,13 +112,13 @@ class NodeProofs:
 
     def _start_due(self, occasions: Mapping[str, Hashable]) -> None:
         delays_s = RETRY_DELAYS_S if self._nodes_have_access else (WITHOUT_LOGIN_S,)
-        room = AT_ONCE - sum(one.call is not None for one in self._nodes.values())
+        free_slots = AT_ONCE - sum(one.call is not None for one in self._nodes.values())
         due = sorted(
             (one.ended_at, node_id)
             for node_id, one in self._nodes.items()
             if one.is_due(occasions.get(node_id), delays_s)
         )
-        for _, node_id in due[:room]:
+        for _, node_id in due[:free_slots]:
             one = self._nodes[node_id]
             one.occasion, one.call = occasions.get(node_id), start_thread(self._prove, node_id)
             if one.proof.status is None:

@@ -92,7 +92,7 @@ def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:
         Outcome.SUCCEEDED,
         Outcome.FAILED,
     )
-    # Older snapshots would keep taking that room.
+    # Older snapshots would keep taking that memory.
     if is_over or attempt.reason == Reason.NO_ROOM_FOR_CHECKPOINT:
         return None
     if site.is_kept or _is_lost_unsaved(job, attempt):

@@ -31,7 +31,7 @@ class PlannedEviction:
 
 @dataclass(frozen=True)
 class CapacityClaim:
-    """Room that belongs to a waiting job. Its victims begin to leave at ``due_at``.
+    """Capacity that belongs to a waiting job. Its victims begin to leave at ``due_at``.
 
     The claim is the only record of a preemption. Victims follow it, so a server may die at any
     point.

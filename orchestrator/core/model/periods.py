@@ -165,20 +165,25 @@ def fill_periods(
     ``guesses``: the (bucket, seconds) that follow, in order. Each period keeps the seconds that it
     already has, as far as they are settled. New seconds are spread evenly.
     """
-    rooms = [overlap_s(period.start, period.end, period.start, settled_until) for period in periods]
+    capacities = [
+        overlap_s(period.start, period.end, period.start, settled_until) for period in periods
+    ]
     kept = []
-    for period, room in zip(periods, rooms, strict=True):
+    for period, capacity_s in zip(periods, capacities, strict=True):
         own = {
             bucket: min(amount, settled.get(bucket, 0.0))
             for bucket, amount in period.buckets.items()
         }
         total = sum(own.values())
-        kept.append(scale_buckets(own, room / total) if total > room else own)
+        kept.append(scale_buckets(own, capacity_s / total) if total > capacity_s else own)
         settled = subtract_buckets(settled, kept[-1])
     new_s = sum(settled.values())
     result = []
-    for period, room, own in zip(periods, rooms, kept, strict=True):
-        parts = [own, scale_buckets(settled, (room - sum(own.values())) / new_s) if new_s else {}]
+    for period, capacity_s, own in zip(periods, capacities, kept, strict=True):
+        parts = [
+            own,
+            scale_buckets(settled, (capacity_s - sum(own.values())) / new_s) if new_s else {},
+        ]
         at = settled_until
         for bucket, seconds in guesses:
             parts.append({bucket: overlap_s(period.start, period.end, at, at + seconds)})

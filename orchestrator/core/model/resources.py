@@ -75,12 +75,12 @@ class NodeRequirements:
         return hash((self.amounts, self.selector))
 
     @cached_property
-    def room(self) -> Capacity:
+    def capacity(self) -> Capacity:
         return dict(self.amounts)
 
     @cached_property
     def gpus(self) -> float:
-        return self.room.get(GPUS, 0.0)
+        return self.capacity.get(GPUS, 0.0)
 
     def on(self, selector: NodeSelector) -> NodeRequirements:
         return self if selector is self.selector else replace(self, selector=selector)

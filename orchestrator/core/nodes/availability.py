@@ -134,15 +134,16 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> s
             for node in record.workers
             if _suits(node, need)
         )
-        sound = len(list(islice(others, most + 1)))  # counting all would take most of a pass
-        if sound <= most and fewest <= sound + len(fitting):
+        # Counting all would take most of a pass.
+        healthy_count = len(list(islice(others, most + 1)))
+        if healthy_count <= most and fewest <= healthy_count + len(fitting):
             needed.update(fitting)
     return needed
 
 
 def _suits(node: Node, need: NodeRequirements) -> bool:
     return has_capacity(
-        make_capacity(node.cpus, node.gpus, node.memory_gb), need.room
+        make_capacity(node.cpus, node.gpus, node.memory_gb), need.capacity
     ) and need.selector.accepts(node.labels)
 
 

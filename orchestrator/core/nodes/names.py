@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 HEAD = "head"  # reserved for Ray's head, if it runs no jobs
-MAX_LENGTH = 200  # leaves room for a suffix in a file name
+MAX_LENGTH = 200  # leaves space for a suffix in a file name
 NAME_RULE = (
     f"Use up to {MAX_LENGTH} letters, digits, dots, hyphens and underscores, "
     "and start with a letter or digit"

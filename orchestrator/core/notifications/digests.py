@@ -1,7 +1,7 @@
-"""Turns the notices that wait for one target into messages, so that one outage sends one message.
+"""Turns a target's waiting notifications into messages, so that one outage sends one message.
 
-PURE. Invariant: a notice is left out only if the target has heard of its episode. All other notices
-are at most merged or delayed.
+PURE. Invariant: a notification is left out only if the target has heard of its episode. All other
+notifications are at most merged or delayed.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from orchestrator.core.notifications.messages import NoticeEvent, Notification
 
-# After the newest notice of a topic; after its oldest.
+# After the newest notification of a topic; after its oldest.
 GATHER_S = 30.0
 MAX_GATHER_S = 300.0
 BETWEEN_S = 1800.0  # two messages of one topic
@@ -24,15 +24,15 @@ TOPICS: dict[str, str] = {
     NoticeEvent.SAVING_OVERDUE: "outage",
     NoticeEvent.SLOWDOWN: "slow",
 }
-# Their order matters, so they merge only with the notice just before.
+# Their order matters, so they merge only with the notification just before.
 CORDONS = (NoticeEvent.NODE_CORDONED, NoticeEvent.NODE_DRAINING, NoticeEvent.NODE_UNCORDONED)
 
 
 @dataclass(frozen=True)
 class NotificationDigest:
-    """``notice`` speaks for the ``parts``. ``keys``: their topic and episodes."""
+    """``notification`` speaks for the ``parts``. ``keys``: their topic and episodes."""
 
-    notice: Notification
+    notification: Notification
     parts: tuple[Notification, ...] = ()
     keys: tuple[str, ...] = ()
 
@@ -48,15 +48,15 @@ def plan_digests(
     batches: dict[str | int, list[Notification]] = {}
     repeats = []
     run = 0
-    for index, notice in enumerate(waiting):
-        if notice.event not in CORDONS or notice.event != waiting[run].event:
+    for index, notification in enumerate(waiting):
+        if notification.event not in CORDONS or notification.event != waiting[run].event:
             run = index
-        if notice.episode in episodes:
-            repeats.append(notice)
+        if notification.episode in episodes:
+            repeats.append(notification)
             continue
-        if notice.episode:
-            episodes.add(notice.episode)
-        batches.setdefault(TOPICS.get(notice.event, run), []).append(notice)
+        if notification.episode:
+            episodes.add(notification.episode)
+        batches.setdefault(TOPICS.get(notification.event, run), []).append(notification)
     return [
         _merge(batch)
         for key, batch in batches.items()
@@ -78,7 +78,10 @@ def _merge(batch: Sequence[Notification]) -> NotificationDigest:
     """The message has the newest id. A retry that has grown must not look like a duplicate."""
     first = batch[0]
     others = [
-        *dict.fromkeys((notice.event, notice.node or notice.job_id or "") for notice in batch)
+        *dict.fromkeys(
+            (notification.event, notification.node or notification.job_id or "")
+            for notification in batch
+        )
     ][1:]
     text = first.text
     for event in dict.fromkeys(event for event, _ in others):
@@ -87,7 +90,9 @@ def _merge(batch: Sequence[Notification]) -> NotificationDigest:
             f"\n{event} also for {len(names)} more: "
             f"{', '.join(names[:MAX_NAMED])}{', ...' * (len(names) > MAX_NAMED)}"
         )
-    keys = filter(None, (TOPICS.get(first.event), *(notice.episode for notice in batch)))
+    keys = filter(
+        None, (TOPICS.get(first.event), *(notification.episode for notification in batch))
+    )
     return NotificationDigest(
         replace(first, id=batch[-1].id, text=text, others=tuple(name for _, name in others)),
         tuple(batch),

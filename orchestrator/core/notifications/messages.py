@@ -1,6 +1,6 @@
-"""Decides what notices report, and which of KeepStep's own changes go into the audit log. PURE.
+"""Decides what notifications report, and which of KeepStep's own changes go into the audit log.
 
-A notice is saved together with the change that it reports, and sent afterwards.
+PURE. A notification is saved together with the change that it reports, and sent afterwards.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ class NoticeEvent(StrEnum):
     NO_NODE_LEFT = "NoNodeLeft"
 
 
-TEST = "Test"  # the event of a test notice, which no target can refuse
+TEST = "Test"  # the event of a test notification, which no target can refuse
 AFFECTED_S = DAY  # news about a node concerns the projects whose jobs ran on it within this time
-QUOTED = 500  # characters of a job's own text in a notice
+QUOTED = 500  # characters of a job's own text in a notification
 TEXTS: dict[str, str] = {
     NodeReason.CORDONED: "Node {node} was cordoned by {actor}: {message}",
     NodeReason.DRAINING: "Node {node} is being drained by {actor}: {message}",
@@ -57,7 +57,7 @@ TEXTS: dict[str, str] = {
     NodeReason.BREAKER_RESET: "The circuit breaker was reset by {actor}: {message}",
     NodeReason.NO_NODE_LEFT: "{message}",
 }
-# Events whose notice quotes the job, and what its owner must do.
+# Events whose notification quotes the job, and what its owner must do.
 ADVICE = {
     NoticeEvent.RESUME_DIFFERS: "Check what the script saves",
     NoticeEvent.CURVE_JUMPED: "Check what the script saves",
@@ -90,8 +90,10 @@ class Notification:
     project: str | None = None
     affected: tuple[str, ...] = ()  # the projects that have used ``node``; the store fills it in
     id: int | None = None  # assigned by the store, increasing
-    episode: str | None = None  # notices with the same one repeat each other
-    others: tuple[str, ...] = ()  # nodes or job ids of the notices that were merged into this one
+    episode: str | None = None  # notifications with the same one repeat each other
+    others: tuple[
+        str, ...
+    ] = ()  # nodes or job ids of the notifications that were merged into this one
 
     @property
     def message_id(self) -> str:
@@ -103,27 +105,28 @@ class Notification:
 
 
 def build_node_notifications(events: Iterable[NodeEventRecord]) -> list[Notification]:
-    notices = (
+    notifications = (
         Notification(e.at, e.reason, TEXTS[e.reason].format_map(vars(e)), e.node)
         for e in events
         if e.reason in TEXTS
     )
     return [
-        replace(notice, episode=f"{notice.node} lost")
-        if notice.event == NodeReason.LOST
-        else notice
-        for notice in notices
+        replace(notification, episode=f"{notification.node} lost")
+        if notification.event == NodeReason.LOST
+        else notification
+        for notification in notifications
     ]
 
 
 def build_job_notifications(step: JobUpdate) -> list[Notification]:
-    """Return notices if the job seems wrong or slow, no longer saves or trains, succeeds or fails.
+    """Return notifications if the job seems wrong or slow, no longer saves or trains, succeeds or
+    fails.
 
     They leave out the job's message, which may quote the script's output. A sweep or study speaks
     for its members, unless one now waits for its user or suffers an outage.
     """
     job = step.job
-    notices: list[Notification] = []
+    notifications: list[Notification] = []
 
     def add(at: float, event: NoticeEvent, text: str) -> None:
         if (
@@ -131,7 +134,7 @@ def build_job_notifications(step: JobUpdate) -> list[Notification]:
             or job.is_paused_by_verification
             or event in (NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE)
         ):
-            notices.append(
+            notifications.append(
                 Notification(
                     at,
                     event,
@@ -183,7 +186,7 @@ def build_job_notifications(step: JobUpdate) -> list[Notification]:
                 f"{subject} {'has its answer' if job.spec.study else 'succeeded'}. "
                 f"See `keepstep {command} {job.id}`.",
             )
-    return notices
+    return notifications
 
 
 def _episode(step: JobUpdate, event: NoticeEvent) -> str | None:

@@ -1,5 +1,4 @@
-"""Targets of notices: which URLs are allowed, who gets which notice, and when a failed one is sent
-again.
+"""Targets of notifications: which URLs are allowed, who gets what, and when to send again.
 
 PURE.
 """
@@ -94,7 +93,7 @@ class DeliveryHealth:
     failed_at: float | None = None
     error: str = ""  # of the last failure; it stays after a success
     failures: int = 0  # in a row
-    dropped: int = 0  # notices that the target never got
+    dropped: int = 0  # notifications that the target never got
     # When it last got each recent topic and episode; see ``digests``.
     heard: dict[str, float] = field(default_factory=dict)
 
@@ -118,7 +117,7 @@ class DeliveryHealth:
 class DeliveryResult:
     """One try to send.
 
-    ``error``: empty if it worked. ``is_final``: the notice is dropped instead of sent again.
+    ``error``: empty if it worked. ``is_final``: the notification is dropped instead of sent again.
     """
 
     at: float
@@ -161,9 +160,9 @@ class NotificationReceiver:
     id: int | None = None  # assigned by the store, never used twice
     created_with: str | None = None  # id of the token with which it ends; None: the server's own
 
-    def wants(self, notice: Notification) -> bool:
-        concerns = self.project in (ALL_PROJECTS, notice.project, *notice.affected)
-        return concerns and (not self.events or notice.event in self.events)
+    def wants(self, notification: Notification) -> bool:
+        concerns = self.project in (ALL_PROJECTS, notification.project, *notification.affected)
+        return concerns and (not self.events or notification.event in self.events)
 
 
 def url_scheme(url: str) -> str:

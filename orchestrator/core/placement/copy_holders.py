@@ -291,9 +291,9 @@ class _HolderCandidates:
         }
         self._world = world
         self._addresses = {node.id: node.address for node in world.nodes or ()}
-        # Ray's view of the free room is enough for a preference.
+        # Ray's view of the free capacity is enough for a preference.
         self._pool = NodePool(list_node_capacities(usable.values(), (), {}))
-        nodes = [usable[room.id] for room in self._pool.nodes]
+        nodes = [usable[node.id] for node in self._pool.nodes]
         counts = Counter(copy.site.holder.node_id for copy in copies if copy.site.holder)
         unused_gb = {
             node.id: node.memory_gb
@@ -353,9 +353,11 @@ class _HolderCandidates:
         if not allowed.any():
             return CopyObstacle.NO_NODE
         spares = pool.mask(place.node_id for place in copy.attempt.nodes)
-        room_gb = np.minimum(self._spare_gb + spares * copy.attempt.memory_gb, self._unused_gb)
+        available_gb = np.minimum(self._spare_gb + spares * copy.attempt.memory_gb, self._unused_gb)
         fitting = (
-            allowed & (room_gb + ROUNDING >= copy.site.memory_gb) & (self._counts < MOST_COPIES)
+            allowed
+            & (available_gb + ROUNDING >= copy.site.memory_gb)
+            & (self._counts < MOST_COPIES)
         )
         if not fitting.any():
             return CopyObstacle.NO_MEMORY
@@ -369,7 +371,7 @@ class _HolderCandidates:
             + CANNOT_TAKE_OVER * ~(spares | pool.nodes_with_capacity(need))
         )
         best = columns[load[columns] == load[columns].min()]
-        return int(best[room_gb[best].argmax()])
+        return int(best[available_gb[best].argmax()])
 
 
 def _record(step: JobUpdate, copy: _CopyAssignment, now: float) -> JobUpdate:

@@ -57,7 +57,7 @@ def estimated_end(job: Job, now: float) -> float | None:
 
 
 def estimated_start(job: Job, now: float) -> float | None:
-    """Return the saved estimate of a job that still waits for room, unless it is overdue.
+    """Return the saved estimate of a job that still waits for capacity, unless it is overdue.
 
     Unix seconds.
     """

@@ -1,4 +1,4 @@
-"""The room that nodes have for jobs. PURE."""
+"""The capacity that nodes have for jobs. PURE."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ResourceAmounts = tuple[float, float, float]  # the arguments of ``make_capacity
 def list_node_capacities(
     nodes: Iterable[Node], attempts: Iterable[Attempt], groups: Mapping[tuple[str, int], GroupView]
 ) -> list[NodeCapacity]:
-    """Return the free room of each ready node: neither reserved by an attempt nor used in Ray.
+    """Return the free capacity of each ready node: neither reserved by an attempt nor used in Ray.
 
     Ray does not know groups that are still being created, so their share is subtracted from Ray's
     free resources too.

@@ -163,8 +163,8 @@ def _prefer_copy_holder(job: Job, world: ClusterView, nodes: NodesById) -> froze
     warm = world.warm_nodes.get(job.id)
     if site is None or site.holder is None or (node := nodes.get(site.holder.node_id)) is None:
         return frozenset()
-    has_room = node.free_memory_gb >= job.spec.resources.memory_gb + site.memory_gb
-    return frozenset({node.id} if has_room and (not warm or node.id in warm) else ())
+    has_memory = node.free_memory_gb >= job.spec.resources.memory_gb + site.memory_gb
+    return frozenset({node.id} if has_memory and (not warm or node.id in warm) else ())
 
 
 def build_running_job(

@@ -63,7 +63,7 @@ class SnapshotAffinity:
         return answers
 
     def hold_capacity(self, pool: NodePool, asking: Collection[str]) -> None:
-        """Keep the room on rejoined nodes for jobs that are not ``asking`` for it yet.
+        """Keep the capacity on rejoined nodes for jobs that are not ``asking`` for it yet.
 
         Otherwise the queue would take it.
         """

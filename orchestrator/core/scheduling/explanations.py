@@ -186,7 +186,7 @@ def _owner(job: Job | None) -> str:
 def _explain_wait(
     decided: SchedulingResult, request: PlacementRequest, job: Job, reason: Reason, text: str
 ) -> tuple[Reason, str]:
-    """``reason``, ``text``: why the nodes have no room for it."""
+    """``reason``, ``text``: why the nodes have no capacity for it."""
     account = decided.shares.of(request.project)
     wanted = describe_requirements(request.need, request.fewest)
     project = account.project

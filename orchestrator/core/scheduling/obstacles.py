@@ -14,7 +14,8 @@ LISTED = 8  # values or labels in a message
 
 def describe_requirements(need: NodeRequirements, count: int) -> str:
     nodes = f"{count} nodes, each" if count > 1 else "1 node"
-    return f"needs {nodes} with {describe_capacity(need.room, need.room)}{need.selector.in_words()}"
+    capacity = describe_capacity(need.capacity, need.capacity)
+    return f"needs {nodes} with {capacity}{need.selector.in_words()}"
 
 
 def explain_no_placement(pool: NodePool, need: NodeRequirements, count: int) -> tuple[Reason, str]:
@@ -49,7 +50,8 @@ def _explain_too_few(pool: NodePool, need: NodeRequirements, count: int) -> str:
     largest = (
         ""
         if large
-        else f"; the largest has {describe_capacity(pool.largest(selector, free=False), need.room)}"
+        else "; the largest has "
+        + describe_capacity(pool.largest(selector, free=False), need.capacity)
     )
     return (
         f"{_format_node_count(large, 'is', 'are', _matching_qualifier(selector))} large enough, "
@@ -69,7 +71,7 @@ def _explain_too_full(pool: NodePool, need: NodeRequirements, count: int) -> str
             f"{_format_node_count(fitting, 'has', 'have', such)} enough "
             f"free{f' with the same {_format_label_names(apart)}' if apart else ''}"
         )
-    best = describe_capacity(pool.largest(selector, free=True), need.room)
+    best = describe_capacity(pool.largest(selector, free=True), need.capacity)
     return f"no{such} node has enough free; the{such} node with the most room has {best} free"
 
 

@@ -1,4 +1,4 @@
-"""The room and the labels of all nodes as arrays, which match 1000 jobs with 1000 nodes in 0.1 s.
+"""Capacity and labels of all nodes as arrays, which match 1000 jobs with 1000 nodes in 0.1 s.
 
 PURE. A domain is a set of nodes that agree in the labels ``NodeSelector.same``, such as the H100
 nodes of one rack. A job's nodes are in one domain.
@@ -78,7 +78,7 @@ class NodePool:
         return other
 
     def outlook(self) -> NodePool:
-        """Return a copy in which leaving jobs have left, and claims have got their room."""
+        """Return a copy in which leaving jobs have left, and claims have got their capacity."""
         other = self.snapshot()
         other._free += other._coming
         other._coming[:] = 0.0
@@ -90,7 +90,7 @@ class NodePool:
         barred: Collection[str] = (),
         kept: CapacityTable | None = None,
     ) -> NodeMask:
-        """Return the nodes that have unclaimed room now, besides ``kept``."""
+        """Return the nodes that have unclaimed capacity now, besides ``kept``."""
         free = self._free + np.minimum(self._coming, 0.0)
         nodes = self._hold(free if kept is None else np.minimum(free, self._free - kept), need)
         return nodes & ~self.mask(barred) if barred else nodes
@@ -106,14 +106,14 @@ class NodePool:
         machines: Collection[str] = (),
         warm: Collection[str] = (),
     ) -> list[str] | None:
-        """Reserve room on ``count`` nodes of one domain and return their ids, or None if too few
-        have room.
+        """Reserve capacity on ``count`` nodes of one domain and return their ids, or None if too
+        few have enough.
 
-        Prefers the nodes with the least room left (best fit), then lower ids. Chooses ``avoided``
-        nodes last. Prefers a domain that also has room for ``spares``. ``among``: from
-        ``nodes_with_capacity``. ``preferred`` nodes come before the best fit, and so does spreading
-        the job over machines. ``machines``: the name of each node that it already has. ``warm``
-        nodes beat only the best fit.
+        Prefers the nodes with the least capacity left (best fit), then lower ids. Chooses
+        ``avoided`` nodes last. Prefers a domain that also has capacity for ``spares``. ``among``:
+        from ``nodes_with_capacity``. ``preferred`` nodes come before the best fit, and so does
+        spreading the job over machines. ``machines``: the name of each node that it already has.
+        ``warm`` nodes beat only the best fit.
         """
         fitting = self.nodes_with_capacity(need) if among is None else among
         first: list[NodeMask | IndexArray] = [~self.mask(preferred)] if preferred else []
@@ -138,15 +138,15 @@ class NodePool:
         return None
 
     def give_back(self, seats: Iterable[tuple[NodeRequirements, str]]) -> None:
-        """Free room on these nodes, as far as they are in the pool."""
+        """Free capacity on these nodes, as far as they are in the pool."""
         self._add(self._free, seats, 1.0)
 
     def expect(self, need: NodeRequirements, ids: Iterable[str]) -> None:
-        """Note that room on these nodes becomes free soon, or is no longer claimed."""
+        """Note that capacity on these nodes becomes free soon, or is no longer claimed."""
         self._add(self._coming, ((need, node_id) for node_id in ids), 1.0)
 
     def claim(self, need: NodeRequirements, ids: Iterable[str]) -> None:
-        """Keep room on these nodes from everyone, including room that is not free yet."""
+        """Keep capacity on these nodes from everyone, including capacity that is not free yet."""
         self._add(self._coming, ((need, node_id) for node_id in ids), -1.0)
 
     def domains(self, nodes: NodeMask, selector: NodeSelector, count: int) -> list[list[str]]:
@@ -168,8 +168,8 @@ class NodePool:
         return self._ids(self._choose(able, need.selector, count, ~able, 0, lacking))
 
     def needed_of(self, now: NodePool, need: NodeRequirements, ids: Sequence[str]) -> CapacityTable:
-        """Return how much of the room that is free ``now`` must stay free, so that ``need`` loses
-        nothing on these nodes of an outlook.
+        """Return how much of the capacity that is free ``now`` must stay free, so that ``need``
+        loses nothing on these nodes of an outlook.
         """
         return np.maximum(
             np.array(self.vector(need))[:, None] - (self._free - now._free), 0.0
@@ -180,12 +180,12 @@ class NodePool:
         found = self._vectors.get(need)
         if found is None:
             found = self._vectors[need] = tuple(
-                float(need.room.get(name, 0.0)) for name in self._rows
+                float(need.capacity.get(name, 0.0)) for name in self._rows
             )
         return found
 
     def free_on(self, node_id: str) -> list[float]:
-        """Like ``vector``, for the free room of a node."""
+        """Like ``vector``, for the free capacity of a node."""
         return list(self._free[:, self._columns[node_id]].tolist())
 
     def node(self, node_id: str) -> NodeCapacity:
@@ -226,7 +226,7 @@ class NodePool:
         return self.most(self._hold(self._free, need), need.selector)
 
     def largest(self, selector: NodeSelector, *, free: bool) -> Capacity:
-        """Return the largest total or free room of a matching node, compared by the scarcest
+        """Return the largest total or free capacity of a matching node, compared by the scarcest
         resource first.
         """
         known = self._largest[free]
@@ -274,8 +274,8 @@ class NodePool:
         spares: int,
         by: CapacityTable | None = None,
     ) -> IndexArray:
-        """Rank the nodes ``by`` their free room, and return those of the domain that first reaches
-        ``count``.
+        """Rank the nodes ``by`` their free capacity, and return those of the domain that first
+        reaches ``count``.
 
         One must be that large.
         """
@@ -288,8 +288,8 @@ class NodePool:
             return ranked[:count]
         domains = numbers[ranked]
         sizes = np.bincount(domains)
-        roomy = np.flatnonzero(np.bincount(domains[~avoided[ranked]]) >= count + spares)
-        candidates = roomy if len(roomy) else np.flatnonzero(sizes >= count)
+        with_spares = np.flatnonzero(np.bincount(domains[~avoided[ranked]]) >= count + spares)
+        candidates = with_spares if len(with_spares) else np.flatnonzero(sizes >= count)
         complete_at = np.argsort(domains, kind="stable")[
             (np.cumsum(sizes) - sizes)[candidates] + count - 1
         ]
@@ -354,10 +354,10 @@ class NodePool:
         mask[[self._columns[node_id] for node_id in ids if node_id in self._columns]] = True
         return mask
 
-    def _table(self, rooms: Sequence[Capacity]) -> CapacityTable:
+    def _table(self, capacities: Sequence[Capacity]) -> CapacityTable:
         return np.array(
-            [[room.get(name, 0.0) for room in rooms] for name in self._rows], float
-        ).reshape(len(self._rows), len(rooms))
+            [[capacity.get(name, 0.0) for capacity in capacities] for name in self._rows], float
+        ).reshape(len(self._rows), len(capacities))
 
     def _hold(self, table: CapacityTable, need: NodeRequirements) -> NodeMask:
         """Return the nodes that match, and have enough of everything in ``table``."""

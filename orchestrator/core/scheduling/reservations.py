@@ -1,8 +1,8 @@
-"""Keeps room for a job that must wait for others to end, so that smaller jobs cannot starve it
+"""Keeps capacity for a job that must wait for others to end, so that smaller jobs cannot starve it
 (backfill).
 
 PURE. A job reserves only the nodes that it will use, and there only what it needs. Others may use
-that room if they will make way for it, or end before it can start (Lifka, EASY, 1995).
+that capacity if they will make way for it, or end before it can start (Lifka, EASY, 1995).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from orchestrator.core.scheduling.victims import CappedRequest
 
 
 class BackfillReservation:
-    """``outlook``: the room that ``bid`` could get by preempting.
+    """``outlook``: the capacity that ``bid`` could get by preempting.
 
     ``ending``: the holders that it cannot preempt, with a known end.
     """
@@ -34,7 +34,7 @@ class BackfillReservation:
         self._ending = sorted(ending, key=lambda holder: holder.ends_at)
 
     def admits(self, other: CappedRequest, now: float) -> bool:
-        """Return whether a job that is behind may start in the reserved room."""
+        """Return whether a job that is behind may start in the reserved capacity."""
         same_project = other.request.project == self.bid.request.project
         makes_way = (
             other.request.preemptible
@@ -84,14 +84,14 @@ class BackfillReservation:
 
     @cached_property
     def kept(self) -> CapacityTable:
-        """The free room that others must leave."""
+        """The free capacity that others must leave."""
         return self._then.needed_of(self._pool, self.bid.need, self.nodes)
 
 
 def find_barred_nodes(
     bid: CappedRequest, reservations: Sequence[BackfillReservation], now: float
 ) -> frozenset[str]:
-    """Return the nodes on which ``bid`` must not claim room."""
+    """Return the nodes on which ``bid`` must not claim capacity."""
     return bid.request.barred.union(
         *(reservation.nodes for reservation in reservations if not reservation.admits(bid, now))
     )
@@ -100,7 +100,7 @@ def find_barred_nodes(
 def reserved_capacity(
     bid: CappedRequest, reservations: Sequence[BackfillReservation], now: float
 ) -> CapacityTable | None:
-    """Return the free room that ``bid`` must leave.
+    """Return the free capacity that ``bid`` must leave.
 
     Reservations overlap, because their jobs can use the same nodes in turn.
     """

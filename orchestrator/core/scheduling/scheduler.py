@@ -4,8 +4,9 @@ Invariants
 - A job gets at least ``fewest`` nodes of one domain or none, and never more than a node has free.
 - Replacements come first. Then come jobs within their project's quota, then borrowers, the project
   with the lowest share first.
-- A job that does not fit claims room from jobs behind it. If that is not enough, it reserves room.
-- Claimed room belongs to the job until it starts, stops waiting, or a victim cannot leave.
+- A job that does not fit claims capacity from jobs behind it. If that is not enough, it reserves
+  capacity.
+- Claimed capacity belongs to the job until it starts, stops waiting, or a victim cannot leave.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from orchestrator.core.scheduling.reservations import (
 )
 from orchestrator.core.scheduling.victims import CappedRequest
 
-CONFIRM_S = 2.0  # before victims are asked: Ray may not list room yet that has just become free
+CONFIRM_S = 2.0  # before victims are asked: Ray may not list capacity yet that has just become free
 CLAIM_S = 1200.0  # for victims to leave; more than a final checkpoint may take
 # These two limit the time of a pass. The next pass does the rest.
 MOST_STARTS = 500
@@ -47,7 +48,7 @@ WarmNodesByJob = Mapping[str, Sequence[str]]  # see ``ClusterView.warm_nodes``
 
 
 class SchedulingObstacle(Enum):
-    """Why a request got nothing, if not for lack of room."""
+    """Why a request got nothing, if not for lack of capacity."""
 
     LIMIT = auto()
     QUOTA = auto()  # it cannot be preempted, so it may not borrow
@@ -116,7 +117,8 @@ class _SchedulerPass:
         self._gone: dict[str, set[str]] = {}  # victim: the nodes that it leaves
         self._full: set[tuple[NodeRequirements, int]] = set()
         self._searched: set[tuple[object, ...]] = set()
-        self._stuck: set[tuple[object, ...]] = set()  # shapes that found neither room nor victims
+        # Shapes that found neither capacity nor victims.
+        self._stuck: set[tuple[object, ...]] = set()
         self._seats = 0
 
     def run(self, requests: Sequence[PlacementRequest]) -> SchedulingResult:
@@ -332,7 +334,7 @@ class _SchedulerPass:
         return None
 
     def _start(self, bid: CappedRequest, reservations: Sequence[BackfillReservation]) -> bool:
-        """Place a request on free room if possible."""
+        """Place a request on free capacity if possible."""
         request = bid.request
         claim = self.result.claims.get(bid.request.id)
         if claim is not None:
@@ -403,7 +405,7 @@ class _SchedulerPass:
     # claims
 
     def _search(self, bid: CappedRequest, ending: Sequence[RunningJob]) -> bool:
-        """Claim room, or else reserve it.
+        """Claim capacity, or else reserve it.
 
         ``ending``: victims in any case. Return whether there is a claim.
         """
@@ -417,7 +419,7 @@ class _SchedulerPass:
                 self._stuck.add(request.shape)
             return False
         self._seats += SEARCH_SEATS
-        # Not needed if earlier victims leave enough room.
+        # Not needed if earlier victims leave enough capacity.
         tiers = cache(partial(self._offers, bid, ending))
         before = self.pool.outlook()
         before.give_back((holder.need, node) for holder in ending for node in holder.nodes)
@@ -548,7 +550,7 @@ class _SchedulerPass:
             for holder, eviction in staying
         ):
             return False
-        return self._is_entitled(request, claim, staying) and self._has_room(
+        return self._is_entitled(request, claim, staying) and self._has_capacity(
             request, claim, {holder.id: set(eviction.nodes) for holder, eviction in staying}
         )
 
@@ -577,19 +579,19 @@ class _SchedulerPass:
         )
         return all(self.shares.of(holder.project).borrows(holder) for holder in others)
 
-    def _has_room(
+    def _has_capacity(
         self, request: PlacementRequest, claim: CapacityClaim, leaving: Mapping[str, set[str]]
     ) -> bool:
-        """Judge by our own books, because Ray lists the room of a victim a moment after it has
+        """Judge by our own books, because Ray lists the capacity of a victim a moment after it has
         left.
         """
-        rooms = {node: self.pool.node(node).total for node in claim.nodes}
+        capacities = {node: self.pool.node(node).total for node in claim.nodes}
         for node in claim.nodes:
             for holder in self._on_node.get(node, ()):
                 if node not in leaving.get(holder.id, self._gone.get(holder.id, ())):
-                    rooms[node] = subtract_capacity(rooms[node], holder.need.room)
+                    capacities[node] = subtract_capacity(capacities[node], holder.need.capacity)
         return all(
-            has_capacity(room, request.need.room) for room in rooms.values()
+            has_capacity(capacity, request.need.capacity) for capacity in capacities.values()
         ) and request.barred.isdisjoint(claim.nodes)
 
 

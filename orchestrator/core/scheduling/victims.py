@@ -2,7 +2,7 @@
 
 Invariants
 - A victim is strictly behind the waiting job, as both will stand after the swap. So it cannot take
-  the room back.
+  the capacity back.
 - There are victims only if the job then fits.
 - Those furthest behind are offered first. Among them, the cheapest go.
 """
@@ -35,7 +35,7 @@ class CappedRequest(NamedTuple):
 
 
 class PreemptionCandidate(NamedTuple):
-    """The room of one holder on one node.
+    """The capacity of one holder on one node.
 
     ``free_at``: 0 unless the holder is in its minimum run.
     """
@@ -277,7 +277,7 @@ def _choose_on_node(
 def plan_evictions(
     pool: NodePool, choice: VictimSelection
 ) -> list[tuple[RunningJob, PlannedEviction]]:
-    """Return the cheapest remedy for each victim. Claims the room to which victims move."""
+    """Return the cheapest remedy for each victim. Claims the capacity to which victims move."""
     taken: dict[RunningJob, list[str]] = {}
     for seat in choice.seats:
         taken.setdefault(seat.holder, []).append(seat.node)

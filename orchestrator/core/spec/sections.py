@@ -237,7 +237,7 @@ class Checkpoint(SpecSection):
         default=100,
         description=(
             'Steps between two checkpoints, 1 to 10^9, or "auto": as `every_seconds: auto`; null: '
-            "not by steps. If `every_seconds` is null too, the job may train without room for a "
+            "not by steps. If `every_seconds` is null too, the job may train without memory for a "
             "snapshot."
         ),
     )

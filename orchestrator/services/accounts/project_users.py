@@ -43,7 +43,7 @@ class ProjectUsers:
     def assign_uids(self) -> None:
         """Give a uid to each project whose members need one, as far as the range lasts."""
         projects = list(self._store.projects.all().values())
-        for project in shared_projects(projects, self._store.people.users()):
+        for project in shared_projects(projects, self._store.accounts.users()):
             if project.uid is None:
                 self._store.projects.assign_uid(project.name, self._uids)
 
@@ -120,7 +120,7 @@ class ProjectUsers:
         """Return whether someone other than an admin may run jobs in the project, or has submitted
         this job or one that it retries.
         """
-        users = self._store.people.users()
+        users = self._store.accounts.users()
         if shared_projects([project], users):
             return True
         admins = {FIRST_ADMIN, *(user.name for user in users if user.role is UserRole.ADMIN)}

@@ -162,7 +162,7 @@ class ProjectService(ScopedService):
         """Return one sentence for each way in which jobs are not kept apart."""
         projects = list(self._store.projects.all().values())
         gaps = isolation_gaps(
-            projects, self._store.people.users(), inspect_isolation(self._storage)
+            projects, self._store.accounts.users(), inspect_isolation(self._storage)
         )
         jobs = self._store.projects.jobs_without_memory_limit()
         if jobs:
@@ -178,7 +178,7 @@ class ProjectService(ScopedService):
         """
         view = self.one(name)
         self.principal.audit(project=name)
-        members = [user.name for user in self._store.people.users() if name in user.projects]
+        members = [user.name for user in self._store.accounts.users() if name in user.projects]
         if name == DEFAULT_PROJECT:
             raise RefusedError("project_in_use", f"the project {name} always exists")
         if view.jobs or members:

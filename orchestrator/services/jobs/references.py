@@ -91,7 +91,7 @@ class DataReferences(ScopedService):
         if names:
             yield DataReference(ReferenceKind.BUNDLE, names[0].removesuffix(".zip"))
         for owner in self._store.references.read_definitions(JOB_ID.findall(place)):
-            # A stranger must not be able to block a deletion.
+            # An unrelated user must not be able to block a deletion.
             if not self.principal.may(Permission.RUN, owner.project):
                 continue
             names = _split_below(place, storage_url(owner.id, owner.spec, self._roots))

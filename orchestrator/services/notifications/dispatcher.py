@@ -1,7 +1,7 @@
-"""Sends saved notices to their targets.
+"""Sends saved notifications to their targets.
 
-- Only the leading server sends. It removes a notice after the receiver has accepted it, so a crash
-  can repeat a notice but not lose it.
+- Only the leading server sends. It removes a notification after the receiver has accepted it, so a
+  crash can repeat a notification but not lose it.
 - Each target gets its messages in a thread of its own. So a dead or slow one delays no other.
 """
 
@@ -100,7 +100,7 @@ class NotificationDispatcher:
                 self.once()
 
     def _serve(self, target: NotificationReceiver, fence: int) -> None:
-        """Send the target's notices until one must be repeated."""
+        """Send the target's notifications until one must be repeated."""
         with self._surviving():
             digests, repeats = plan_digests(
                 self._outbox.pending(target), target.health.heard, self._clock.now()
@@ -109,7 +109,7 @@ class NotificationDispatcher:
             for digest in digests:
                 if self._stopping.is_set() or self._fence() != fence:
                     return
-                notice = digest.notice
+                notification = digest.notification
                 now = self._clock.now()
                 if now - max(part.at for part in digest.parts) > GIVE_UP_S:
                     cause = (
@@ -119,14 +119,14 @@ class NotificationDispatcher:
                     )
                     result = DeliveryResult(now, cause, is_final=True)
                 else:
-                    result = self._targets.send(target, notice)
+                    result = self._targets.send(target, notification)
                 self._outbox.save_result(target, digest, result, fence)
                 if result.is_final:
                     _log.error(
                         "target %s: %s; KeepStep dropped this notice: %s",
                         target.name,
                         result.error,
-                        notice.text,
+                        notification.text,
                     )
                 elif result.error:
                     _log.warning(
@@ -138,7 +138,7 @@ class NotificationDispatcher:
     def _surviving(self) -> Iterator[None]:
         """Log an error and pause.
 
-        Without the pause, a database that refuses writes would make us repeat a notice every
+        Without the pause, a database that refuses writes would make us repeat a notification every
         POLL_S.
         """
         try:

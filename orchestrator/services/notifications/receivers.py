@@ -26,7 +26,7 @@ from orchestrator.ports import WallClock
 from orchestrator.principal import ScopedService
 from workers.system.background import BoundedExecutor
 
-SEND_S = 25.0  # for one notice; the client waits 30 s for the result of a test
+SEND_S = 25.0  # for one notification; the client waits 30 s for the result of a test
 HANGING = 4  # calls to one target
 LOCKED = (
     "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), "
@@ -54,7 +54,7 @@ class ReceiverService(ScopedService):
         return self._outbox.targets()
 
     def waiting(self) -> dict[int | None, int]:
-        """Return by target id how many notices wait, if any do."""
+        """Return by target id how many notifications wait, if any do."""
         return self._outbox.waiting()
 
     def add(
@@ -106,29 +106,29 @@ class ReceiverService(ScopedService):
         self._outbox.remove_target(name)
 
     def test(self, name: str) -> DeliveryResult:
-        """Send a test notice from this server, ahead of those that wait.
+        """Send a test notification from this server, ahead of those that wait.
 
         A success ends the pause before the next retry.
         """
         target = self._one(name)
         project = None if target.project == ALL_PROJECTS else target.project
-        notice = Notification(
+        notification = Notification(
             self._clock.now(),
             TEST,
             f"This is a test of the target {name}, sent by {self.principal.actor}.",
             project=project,
         )
-        result = replace(self.send(target, notice), is_final=False)
-        self._outbox.save_result(target, NotificationDigest(notice), result, None)
+        result = replace(self.send(target, notification), is_final=False)
+        self._outbox.save_result(target, NotificationDigest(notification), result, None)
         self.principal.audit(detail=result.error or "sent")
         return result
 
-    def send(self, target: NotificationReceiver, notice: Notification) -> DeliveryResult:
-        """Try once to send a notice, for at most SEND_S."""
+    def send(self, target: NotificationReceiver, notification: Notification) -> DeliveryResult:
+        """Try once to send a notification, for at most SEND_S."""
         try:
             url, secret = self._secrets_of(target)
             self._calls.setdefault(target.id, BoundedExecutor(HANGING)).wait(
-                senders.send_notification, notice, url, secret, limit_s=SEND_S
+                senders.send_notification, notification, url, secret, limit_s=SEND_S
             )
         except senders.DeliveryError as error:
             return DeliveryResult(self._clock.now(), str(error), error.is_final)

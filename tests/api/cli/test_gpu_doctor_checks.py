@@ -56,7 +56,7 @@ def test_only_idle_gpus_are_tested(gpus: list[DetectedGpu] | None, taken: bool, 
 
 
 @pytest.mark.parametrize(
-    ("gpus", "room", "size"),
+    ("gpus", "free_bytes", "size"),
     [
         ([IDLE], 999 * GIB, GIB),
         ([IDLE] * 8, 999 * GIB, 4 * GIB),
@@ -65,8 +65,8 @@ def test_only_idle_gpus_are_tested(gpus: list[DetectedGpu] | None, taken: bool, 
         ([replace(IDLE, memory=0)], 999 * GIB, 8 * MIB),
     ],
 )
-def test_the_state_fits_the_machine(gpus: list[DetectedGpu], room: int, size: int) -> None:
-    assert choose_state_bytes(gpus, room) == size
+def test_the_state_fits_the_machine(gpus: list[DetectedGpu], free_bytes: int, size: int) -> None:
+    assert choose_state_bytes(gpus, free_bytes) == size
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Notices reach real receivers: webhooks that verify signatures, a mail server and a chat. URLs stay secret."""
+"""Notifications reach real receivers: webhooks that verify signatures, a mail server and a chat. URLs stay secret."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def test_a_silent_target_delays_no_other(post: Post, monkeypatch: pytest.MonkeyP
     assert post.deliver()["a-silent"]["last_error"].startswith("the receiver cannot be reached")
 
 
-def test_a_lost_key_and_dropped_notices_are_shown(post: Post) -> None:
+def test_a_lost_key_and_dropped_notifications_are_shown(post: Post) -> None:
     Client().add_target("hook", "*", f"http://{post.place}")
     post.restart(FernetVault(lambda _: [Fernet.generate_key().decode()]))
     post.fail()

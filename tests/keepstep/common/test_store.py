@@ -25,13 +25,13 @@ def served() -> Iterator[ServedStore]:
         opened.listener.shutdown(socket.SHUT_RDWR)
 
 
-def test_ranks_follow_rank_0_whatever_a_stranger_sends(served: ServedStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_follow_rank_0_whatever_an_untrusted_peer_sends(served: ServedStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "ANSWER_S", 60)
     address = served.listener.getsockname()
     first, second = RankAgreement(served, 0, 2, "secret"), RankAgreement(RemoteStore(address), 1, 2, "secret")
     assert second.interval(8) is None
-    with socket.create_connection(address) as stranger:
-        stranger.sendall(b"keepstep/stop=1\n")
+    with socket.create_connection(address) as untrusted_peer:
+        untrusted_peer.sendall(b"keepstep/stop=1\n")
         for step in range(1000):
             first.post_interval(step, step + 1)
         for rank in (first, second):

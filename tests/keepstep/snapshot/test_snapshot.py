@@ -163,7 +163,7 @@ def test_flipped_byte_of_the_header_is_found(shm: Path) -> None:
     for step in (1, 2):
         snapshots.write(step, *state(step), pin=False)
     path = slot_path(shm, 0, 1)
-    sound = path.read_bytes()
+    valid = path.read_bytes()
     for at in range(len(snapshots._slots[1].header.pack())):
         flip(path, at)
         found = [(h.step, h.valid) for h in list_snapshots(shm, [0], verify=False)]
@@ -172,7 +172,7 @@ def test_flipped_byte_of_the_header_is_found(shm: Path) -> None:
         after = writer(shm, restored=1)
         after.write(2, *state(2), pin=False)
         assert steps(shm) == {1: True, 2: True}
-        path.write_bytes(sound)
+        path.write_bytes(valid)
 
 
 @pytest.mark.parametrize("size", [0, 100, HEADER, HEADER + 600])

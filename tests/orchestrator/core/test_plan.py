@@ -30,7 +30,7 @@ def test_a_job_with_a_broken_ledger_is_still_managed() -> None:
     assert [step.job.state for step in decided.steps] == [JobState.CANCELLING]
 
 
-def test_a_job_gets_one_step_and_room_in_order() -> None:
+def test_a_job_gets_one_step_and_capacity_in_order() -> None:
     young, old = job(id=B, created_at=NOW), job(id=C, created_at=NOW - 9)
     world = ClusterView((young, old), {}, {}, (node("n1", cpus=1),))
     steps = {s.job.id: s for s in plan_jobs(world, NOW, ROOTS).steps}
@@ -39,7 +39,7 @@ def test_a_job_gets_one_step_and_room_in_order() -> None:
     assert (steps[B].job.reason, steps[B].actions) == ("WaitingForRoom", ())
 
 
-def test_a_cancelled_job_takes_no_room() -> None:
+def test_a_cancelled_job_takes_no_capacity() -> None:
     world = ClusterView((job(id=B, desired=DesiredJobState.CANCEL, created_at=1.0), job(id=C)), {}, {}, (node("n1", cpus=1),))
     steps = {s.job.id: s.job.state for s in plan_jobs(world, NOW, ROOTS).steps}
     assert steps == {B: JobState.CANCELLED, C: JobState.STARTING}

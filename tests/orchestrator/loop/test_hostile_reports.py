@@ -13,7 +13,7 @@ from sqlalchemy import select, update
 from keepstep.protocol.report import Source
 from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import ATTEMPTS, AUDIT, JOBS, NOTICES
+from orchestrator.adapters.db.tables import ATTEMPTS, AUDIT, JOBS, NOTIFICATIONS
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.booking import book_late_timesheet
 from orchestrator.core.ledger.prices import Price
@@ -183,11 +183,11 @@ def test_a_job_that_has_failed_cannot_claim_a_preemption(hostile: HostileJob) ->
     assert hostile.store._rows(select(AUDIT)) == []
 
 
-def test_a_notice_quotes_little_of_a_job_and_says_so(hostile: HostileJob) -> None:
+def test_a_notification_quotes_little_of_a_job_and_says_so(hostile: HostileJob) -> None:
     hostile.report_events("CurveJumped", '".\n' + FORGED * 6000, count=3)
-    (notice,) = hostile.store._rows(select(NOTICES))
-    assert notice.text.startswith('Job a reports: "\\".\\nuser admin')
-    assert len(notice.text) < 600
+    (notification,) = hostile.store._rows(select(NOTIFICATIONS))
+    assert notification.text.startswith('Job a reports: "\\".\\nuser admin')
+    assert len(notification.text) < 600
 
 
 @pytest.mark.parametrize(("step", "newest", "problems"), [(0, None, 0), (7, 8, 0), (-1, None, 1), (7, 0, 1)])

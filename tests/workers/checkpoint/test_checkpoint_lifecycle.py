@@ -349,9 +349,9 @@ def test_a_disk_that_takes_no_more_costs_the_checkpoint_and_nothing_else(small: 
             assert expected in group.heard("CheckpointFailed")[-1]
             before = group.steps()
             await group.until(lambda: group.steps() > before + 5)
-            sound = [c for c in list_checkpoints(str(small)) if c.problem is None]
-            assert sound
-            assert verify_checkpoint(sound[0].url) is None
+            valid = [c for c in list_checkpoints(str(small)) if c.problem is None]
+            assert valid
+            assert verify_checkpoint(valid[0].url) is None
             assert not parts(small)
 
     try:

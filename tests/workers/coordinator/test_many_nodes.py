@@ -82,7 +82,7 @@ def test_a_successor_needs_one_keeper(bench: ModuleType, forgetful: int, outcome
 
 
 def test_an_outdated_state_is_not_continued() -> None:
-    """A former keeper still has it, and may know another lineup."""
+    """A former keeper still has it, and may know other active nodes."""
     old = SavedGroup(5, 2, group(CoordinatorState.TRAINING))
     found = [FollowResponse(status(0), 5, old, (5, 3))]
     assert takeover_timeout_s(found, [1], ending=False) == FIND_S

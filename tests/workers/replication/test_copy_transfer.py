@@ -70,7 +70,7 @@ class Pair:
                     channel.send_bytes(data[at : at + size])
         return sent
 
-    def list_sound(self) -> list[int]:
+    def list_valid(self) -> list[int]:
         folders = (copy_path(self.holder, 0, step).parent for step in self.store.list_steps())
         return [held.step for folder in folders for held in list_snapshots(folder, [0], True) if held.valid]
 
@@ -85,10 +85,10 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
 
 def test_unchanged_blocks_travel_again_only_if_they_are_damaged(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     assert [pair.send(step) // BLOCK for step in (1, 2, 3, 4)] == [8, 8, 0, 0]
-    assert pair.list_sound() == [3, 4]
+    assert pair.list_valid() == [3, 4]
     flip(copy_path(pair.holder, 0, 3), HEADER + BLOCK)
     monkeypatch.setattr("workers.replication.fetcher.RECHECKED", 1.0)
-    assert (pair.send(5) // BLOCK, pair.list_sound()) == (1, [4, 5])
+    assert (pair.send(5) // BLOCK, pair.list_valid()) == (1, [4, 5])
 
 
 def test_changed_blocks_arrive_in_place(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,7 +97,7 @@ def test_changed_blocks_arrive_in_place(pair: Pair, monkeypatch: pytest.MonkeyPa
         pair.writer.write(step, {"weights": np.arange(BLOCK + 5) + step}, {"moments": np.arange(BLOCK - 5) * step}, False)
         monkeypatch.setattr(pair, "write", lambda step: None)
         assert pair.send(step) >= 16 * BLOCK
-    assert pair.list_sound() == [2, 3]
+    assert pair.list_valid() == [2, 3]
 
 
 @pytest.mark.parametrize(("free", "steps"), [(20 * BLOCK, [1, 2]), (4 * BLOCK, [2])])
@@ -106,7 +106,7 @@ def test_a_holder_leaves_room_to_restore_on_its_node(pair: Pair, monkeypatch: py
     pair.send(2)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
     pair.store.seal()
-    assert pair.list_sound() == steps
+    assert pair.list_valid() == steps
 
 
 def test_a_failed_transfer_leaves_the_newest_step_whole(pair: Pair) -> None:
@@ -114,26 +114,26 @@ def test_a_failed_transfer_leaves_the_newest_step_whole(pair: Pair) -> None:
     pair.send(2)
     with pytest.raises(StateError, match="checksum"):
         pair.send(3, is_damaged=True)
-    assert pair.list_sound() == [2]
+    assert pair.list_valid() == [2]
     pair.send(4)
-    assert pair.list_sound() == [2, 4]
+    assert pair.list_valid() == [2, 4]
 
 
 def test_steps_that_a_restart_has_discarded_go(pair: Pair) -> None:
     pair.send(1)
     pair.send(5)
     pair.send(2, generation=1, restored=1)
-    assert pair.list_sound() == [1, 2]
+    assert pair.list_valid() == [1, 2]
 
 
 def test_a_holder_that_gives_way_keeps_its_last_step(pair: Pair) -> None:
     pair.send(1)
     pair.send(2)
     pair.store.give_way("full")
-    assert pair.list_sound() == [2]
+    assert pair.list_valid() == [2]
     with pytest.raises(StateError, match="full"):
         pair.send(3)
-    assert pair.list_sound() == [2]
+    assert pair.list_valid() == [2]
 
 
 def test_a_job_gets_no_more_than_its_own_memory_for_a_step(pair: Pair) -> None:
@@ -145,7 +145,7 @@ def test_a_job_gets_no_more_than_its_own_memory_for_a_step(pair: Pair) -> None:
     assert copy_path(pair.holder, 0, 3).stat().st_size < 9 * BLOCK
     with pytest.raises(StateError, match="memory_gb"):
         pair.send(4, own_arrays=2 * BLOCK)
-    assert pair.list_sound() == [3]
+    assert pair.list_valid() == [3]
 
 
 def test_a_first_transfer_that_lags_ends_before_its_limit(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,7 +169,7 @@ def test_a_sealed_store_does_not_change(pair: Pair) -> None:
     pair.store.seal()
     with pytest.raises(StateError, match="handing"):
         pair.send(2, generation=1)
-    assert pair.list_sound() == [1]
+    assert pair.list_valid() == [1]
 
 
 def test_rounds_keep_the_step_that_is_being_sent(pair: Pair) -> None:

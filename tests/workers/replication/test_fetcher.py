@@ -85,7 +85,7 @@ def damage_block(piece: memoryview) -> None:
         piece[9] ^= 1
 
 
-def test_a_sound_slot_needs_no_source(tmp_path: Path) -> None:
+def test_a_valid_slot_needs_no_source(tmp_path: Path) -> None:
     write(tmp_path)
     assert not SnapshotFetcher(tmp_path).slot(wanted())
 

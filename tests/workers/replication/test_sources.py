@@ -72,18 +72,18 @@ def test_both_ends_must_know_the_token(shm: Path) -> None:
     with listening(shm) as port:
         with pytest.raises(ConnectionError, match="does not belong to this job"):
             PeerSource(replace(port.address, token="0" * 32)).header(OWN)
-        with contextlib.closing(PeerChannel(socket.create_connection((port.address.host, port.address.port)))) as stranger:
-            stranger.send_bytes(AGENT_GREETING + bytes(NONCE))
-            stranger.send_bytes(stranger.receive_bytes(NONCE + PROOF)[NONCE:])  # the listener's own proof
+        with contextlib.closing(PeerChannel(socket.create_connection((port.address.host, port.address.port)))) as untrusted_peer:
+            untrusted_peer.send_bytes(AGENT_GREETING + bytes(NONCE))
+            untrusted_peer.send_bytes(untrusted_peer.receive_bytes(NONCE + PROOF)[NONCE:])  # the listener's own proof
             with contextlib.suppress(ConnectionError):
-                stranger.send(ReadRange(OWN, 0, 10))
+                untrusted_peer.send(ReadRange(OWN, 0, 10))
             with pytest.raises(ConnectionError):
-                stranger.receive_bytes(1)
+                untrusted_peer.receive_bytes(1)
 
 
-def test_silent_strangers_lock_no_agent_out(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ports, "MAX_STRANGERS", 4)
-    with listening(shm) as port, contextlib.ExitStack() as strangers:
+def test_silent_untrusted_peers_lock_no_agent_out(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ports, "MAX_UNTRUSTED_PEERS", 4)
+    with listening(shm) as port, contextlib.ExitStack() as untrusted_peers:
         for _ in range(10):
-            strangers.enter_context(socket.create_connection((port.address.host, port.address.port)))
+            untrusted_peers.enter_context(socket.create_connection((port.address.host, port.address.port)))
         assert PeerSource(port.address).header(OWN).step == 7

@@ -12,7 +12,7 @@ import pytest
 from tests.users import AS_NOBODY, NOBODY, needs_root, open_to_nobody
 from workers.system.private_files import (
     OTHERS,
-    STRANGERS,
+    WORLD,
     find_unsafe_parent,
     is_accessible,
     make_private,
@@ -30,7 +30,7 @@ def test_a_folder_is_open_when_the_kernel_says_so(open_place: Path, above: int, 
     folder.mkdir(parents=True)
     folder.chmod(mode)
     folder.parent.chmod(above)
-    assert is_accessible(folder, STRANGERS) == (open_to_nobody([folder]) == [folder])
+    assert is_accessible(folder, WORLD) == (open_to_nobody([folder]) == [folder])
 
 
 @needs_root
@@ -44,7 +44,7 @@ def test_a_folder_can_be_replaced_when_the_kernel_says_so(open_place: Path, abov
     assert (moved.returncode == 0) is unsafe
 
 
-@pytest.mark.parametrize(("mode", "to", "expected"), [(0o750, OTHERS, True), (0o750, STRANGERS, False), (0o700, OTHERS, False)])
+@pytest.mark.parametrize(("mode", "to", "expected"), [(0o750, OTHERS, True), (0o750, WORLD, False), (0o700, OTHERS, False)])
 def test_the_group_counts_among_others_and_not_among_strangers(open_place: Path, mode: int, to: int, expected: bool) -> None:
     (open_place / "folder").mkdir()
     (open_place / "folder").chmod(mode)

@@ -117,21 +117,21 @@ def read_disks(folders: dict[str, str]) -> dict[str, dict[str, HostValues]]:
     disks = {}
     for folder, use in folders.items():
         with suppress(FileNotFoundError):
-            room = os.statvfs(folder)
+            usage = os.statvfs(folder)
             values: HostValues = {
                 "use": use,
-                "read_only": bool(room.f_flag & os.ST_RDONLY)
+                "read_only": bool(usage.f_flag & os.ST_RDONLY)
                 or (use == "temporary" and _refuses_files(folder)),
             }
             if use == "storage":
                 info = os.stat(folder)
                 values["mount"] = f"{info.st_dev}:{info.st_ino}"
-            if room.f_blocks:  # some file systems have no limits, and report zeros
+            if usage.f_blocks:  # some file systems have no limits, and report zeros
                 values |= {
-                    "free_mb": room.f_bavail * room.f_frsize >> 20,
-                    "free_percent": _percent(room.f_bavail, room.f_blocks),
+                    "free_mb": usage.f_bavail * usage.f_frsize >> 20,
+                    "free_percent": _percent(usage.f_bavail, usage.f_blocks),
                 }
-            disks[folder] = values | ({"free_files": room.f_favail} if room.f_files else {})
+            disks[folder] = values | ({"free_files": usage.f_favail} if usage.f_files else {})
     return {"disk": disks}
 
 

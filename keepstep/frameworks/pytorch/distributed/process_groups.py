@@ -2,7 +2,7 @@
 
 Importing this module installs the hook. Each gloo group opens a port, and takes whoever connects
 first for the rank that it expects. The group sends nothing before the script gets it, so that is
-the moment to check for strangers. A group on an accelerator also gets what proves its hangs.
+the moment to check for untrusted peers. A group on an accelerator also gets what proves its hangs.
 PyTorch has no public hook.
 """
 

@@ -1,4 +1,4 @@
-"""Saves the cost limits of jobs and projects, each change with its events and notices."""
+"""Saves the cost limits of jobs and projects, each change with its events and notifications."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class SqlCostLimits:
         owner: OwnerT,
         limit: CostLimit | None,
         events: Sequence[JobEvent],
-        notices: Sequence[Notification] = (),
+        notifications: Sequence[Notification] = (),
         fence: int | None = None,
     ) -> OwnerT | None:
         """Return the owner with its new limit; None if its limit has changed since it was read.
@@ -59,6 +59,6 @@ class SqlCostLimits:
                 return None
             if isinstance(owner, Job):
                 insert_events(connection, owner, events)
-            add_notifications(connection, notices)
+            add_notifications(connection, notifications)
             wake_servers(connection)
         return changed

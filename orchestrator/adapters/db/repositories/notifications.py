@@ -1,7 +1,7 @@
-"""Notices and their targets in SQL. Every public method is one transaction.
+"""Notifications and their targets in SQL. Every public method is one transaction.
 
-A notice is saved in ``notices`` with its cause. The leader then moves it to ``deliveries``, once
-for each target that wants it.
+A notification is saved in ``notices`` with its cause. The leader then moves it to ``deliveries``,
+once for each target that wants it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from orchestrator.adapters.db.tables import (
     DELIVERIES,
     INCIDENTS,
     JOBS,
-    NOTICES,
+    NOTIFICATIONS,
     PROJECTS,
     TARGETS,
 )
@@ -43,28 +43,31 @@ from orchestrator.errors import RefusedError
 
 BATCH = 200
 _TARGET = TypeAdapter(NotificationReceiver)
-_NOTICE = TypeAdapter(Notification)
+_NOTIFICATION = TypeAdapter(Notification)
 _TARGETS = select(TARGETS).order_by(TARGETS.c.name)
-_NEW = select(NOTICES).order_by(NOTICES.c.id).limit(BATCH)
+_NEW = select(NOTIFICATIONS).order_by(NOTIFICATIONS.c.id).limit(BATCH)
 _WAITING = select(DELIVERIES.c.target_id, func.count()).group_by(DELIVERIES.c.target_id)
 
 
-def add_notifications(connection: Connection, notices: Sequence[Notification]) -> None:
-    """Save notices in the transaction of their cause.
+def add_notifications(connection: Connection, notifications: Sequence[Notification]) -> None:
+    """Save notifications in the transaction of their cause.
 
     Those about a node learn here which projects they affect, before jobs move away.
     """
-    if notices:
+    if notifications:
         users = (
-            _users_of_nodes(connection, notices[0].at - AFFECTED_S)
-            if any(notice.node for notice in notices)
+            _users_of_nodes(connection, notifications[0].at - AFFECTED_S)
+            if any(notification.node for notification in notifications)
             else {}
         )
         complete = (
-            replace(notice, affected=tuple(sorted(users.get(notice.node, ()))))
-            for notice in notices
+            replace(notification, affected=tuple(sorted(users.get(notification.node, ()))))
+            for notification in notifications
         )
-        connection.execute(insert(NOTICES), [encode_row(NOTICES, notice) for notice in complete])
+        connection.execute(
+            insert(NOTIFICATIONS),
+            [encode_row(NOTIFICATIONS, notification) for notification in complete],
+        )
 
 
 def _users_of_nodes(connection: Connection, since: float) -> dict[str | None, set[str]]:
@@ -96,7 +99,7 @@ def _users_of_nodes(connection: Connection, since: float) -> dict[str | None, se
 
 
 class SqlOutbox:
-    """Targets, and the notices that they have not received yet.
+    """Targets, and the notifications that they have not received yet.
 
     Thread-safe. Raises Unavailable, and LeaseLost for an old ``fence``.
     """
@@ -109,7 +112,7 @@ class SqlOutbox:
             return _read_receivers(connection, _TARGETS)
 
     def waiting(self) -> dict[int | None, int]:
-        """Return by target id how many notices wait, if any do."""
+        """Return by target id how many notifications wait, if any do."""
         with read_transaction(self._engine) as connection:
             return {target_id: count for target_id, count in connection.execute(_WAITING)}  # noqa: C416
 
@@ -156,7 +159,7 @@ class SqlOutbox:
             )
 
     def remove_target(self, name: str) -> None:
-        """Remove a target with the notices that wait for it."""
+        """Remove a target with the notifications that wait for it."""
         with write_transaction(self._engine) as connection:
             connection.execute(delete(TARGETS).where(TARGETS.c.name == escape_column(name)))
 
@@ -173,13 +176,15 @@ class SqlOutbox:
                 )
 
     def distribute(self, fence: int) -> None:
-        """Hand the oldest new notices to the targets that want them."""
+        """Hand the oldest new notifications to the targets that want them."""
         with read_transaction(self._engine) as connection:
-            notices = [
-                _NOTICE.validate_python(decode_columns(NOTICES, name_columns(NOTICES, columns)))
+            notifications = [
+                _NOTIFICATION.validate_python(
+                    decode_columns(NOTIFICATIONS, name_columns(NOTIFICATIONS, columns))
+                )
                 for columns in connection.execute(_NEW)
             ]
-        if not notices:
+        if not notifications:
             return
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
@@ -187,35 +192,37 @@ class SqlOutbox:
                 connection, _TARGETS.with_for_update(read=True, key_share=True)
             )
             rows = [
-                encode_row(DELIVERIES, notice) | {"target_id": t.id}
-                for notice in notices
+                encode_row(DELIVERIES, notification) | {"target_id": t.id}
+                for notification in notifications
                 for t in targets
-                if t.wants(notice)
+                if t.wants(notification)
             ]
             if rows:
                 connection.execute(insert(DELIVERIES), rows)
             connection.execute(
-                delete(NOTICES).where(NOTICES.c.id.in_([notice.id for notice in notices]))
+                delete(NOTIFICATIONS).where(
+                    NOTIFICATIONS.c.id.in_([notification.id for notification in notifications])
+                )
             )
 
     def pending(self, target: NotificationReceiver) -> list[Notification]:
-        """Return the notices that wait for a target, oldest first."""
+        """Return the notifications that wait for a target, oldest first."""
         query = (
             select(DELIVERIES).where(DELIVERIES.c.target_id == target.id).order_by(DELIVERIES.c.id)
         )
         with read_transaction(self._engine) as connection:
             return [
-                _NOTICE.validate_python(name_columns(DELIVERIES, columns))
+                _NOTIFICATION.validate_python(name_columns(DELIVERIES, columns))
                 for columns in connection.execute(query)
             ]
 
     def discard(
-        self, target: NotificationReceiver, notices: Sequence[Notification], fence: int
+        self, target: NotificationReceiver, notifications: Sequence[Notification], fence: int
     ) -> None:
-        if notices:
+        if notifications:
             with write_transaction(self._engine) as connection:
                 guard_lease(connection, fence)
-                _remove(connection, target, notices)
+                _remove(connection, target, notifications)
 
     def save_result(
         self,
@@ -224,9 +231,9 @@ class SqlOutbox:
         result: DeliveryResult,
         fence: int | None,
     ) -> None:
-        """Update the target's health, and remove the notices unless they must be sent again.
+        """Update the target's health, and remove the notifications unless they must be sent again.
 
-        ``fence``: None for a test notice.
+        ``fence``: None for a test notification.
         """
         with write_transaction(self._engine) as connection:
             if fence is not None:
@@ -244,12 +251,12 @@ class SqlOutbox:
 
 
 def _remove(
-    connection: Connection, target: NotificationReceiver, notices: Sequence[Notification]
+    connection: Connection, target: NotificationReceiver, notifications: Sequence[Notification]
 ) -> None:
-    for notice in notices:
+    for notification in notifications:
         connection.execute(
             delete(DELIVERIES).where(
-                DELIVERIES.c.target_id == target.id, DELIVERIES.c.id == notice.id
+                DELIVERIES.c.target_id == target.id, DELIVERIES.c.id == notification.id
             )
         )
 

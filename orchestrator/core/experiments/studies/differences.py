@@ -269,7 +269,7 @@ def _all_series(runs: ComparedRuns) -> Iterable[_FingerprintSeries]:
             for entry in run[step, rank]
         )
         series += len(entries)
-        values += len(entries) * len(steps)  # a path that only one step has takes room in all
+        values += len(entries) * len(steps)  # a path that only one step has takes space in all
         if series > MAX_SERIES or values > MAX_FINGERPRINTS:
             raise FingerprintLimitError
         yield from (_FingerprintSeries(runs, rank, entry, steps) for entry in entries)

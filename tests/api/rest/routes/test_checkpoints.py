@@ -76,8 +76,8 @@ def test_latest_is_the_newest_intact_checkpoint(ask: Ask, job: tuple[str, list[C
 
 
 def test_latest_skips_a_step_whose_newest_checkpoint_is_ruined(ask: Ask, server: Running, job: tuple[str, list[CheckpointRecord]]) -> None:
-    job_id, (_, sound) = job
-    server.control.store.relist(job_id, [replace(sound, url=f"{sound.url}-again", generation=1, ruined=True)], ())
+    job_id, (_, valid) = job
+    server.control.store.relist(job_id, [replace(valid, url=f"{valid.url}-again", generation=1, ruined=True)], ())
     assert ask("GET", "/latest").json()["step"] == 10
 
 

@@ -122,7 +122,7 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     for receiver.status in (503, 204, 204):
         wait(courier.once())
     assert receiver.received[0].keys() >= {"id", "at", "event", "node", "job_id", "text"}
-    sent = [(notice["id"], notice["event"]) for notice in receiver.received]
+    sent = [(notification["id"], notification["event"]) for notification in receiver.received]
     assert sent == [(1, "NodeDraining"), (1, "NodeDraining"), (2, "NodeLost"), (3, "NoNodeLeft"), (4, "CurveJumped"), (5, "JobFailed")]
     assert receiver.received[-2]["text"].startswith('Job &lt;!channel&gt; reports: "`loss` went from 1 to 5". See ')
     assert receiver.received[-1]["text"] == f"Job &lt;!channel&gt; failed with the reason UserError. See `keepstep get {failing.job.id}`."

@@ -1,4 +1,4 @@
-"""After a change of the lineup, nodes get the snapshots of the old ranks from each other's memory."""
+"""After a change of the active nodes, nodes get the snapshots of the old ranks from each other's memory."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import select
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import NOTICES
+from orchestrator.adapters.db.tables import NOTIFICATIONS
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
@@ -58,8 +58,11 @@ class Lab(Place):
     def spent(self, job: Job) -> float:
         return self.costs.ledger(self.get(job)).totals.cost() or 0.0
 
-    def notices(self) -> list[tuple[str, str | None]]:
-        return [(notice.event, notice.job_id) for notice in self.store._rows(select(NOTICES).order_by(NOTICES.c.id))]
+    def notifications(self) -> list[tuple[str, str | None]]:
+        return [
+            (notification.event, notification.job_id)
+            for notification in self.store._rows(select(NOTIFICATIONS).order_by(NOTIFICATIONS.c.id))
+        ]
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(lab: Lab)
     lab.restart()
     lab.look(5)
     assert (lab.get(job).attempt, job.checkpoint_step, lab.spent(job)) == (1, job.best_step, pytest.approx(64, abs=4))
-    assert lab.notices() == [("CostWarning", job.id), ("CostLimitReached", job.id)]
+    assert lab.notifications() == [("CostWarning", job.id), ("CostLimitReached", job.id)]
     assert f"its last step; raise the limit with `keepstep set {job.id} --max-cost AMOUNT`" in job.message
     with pytest.raises(RefusedError, match="has reached its max_cost of 60"):
         lab.service.resume(job.id)
@@ -70,7 +70,7 @@ def test_a_higher_limit_does_not_resume_what_its_user_has_suspended(lab: Lab) ->
 def test_the_members_of_a_sweep_share_its_limit(lab: Lab) -> None:
     job = lab.submit(max_cost=100.0, command=["train", "40"], sweep={"parameters": {"X": {"range": [1, 8]}}, "max_parallel": 2})
     lab.until(job, is_stopped)
-    assert (lab.spent(job), [event for event, _ in lab.notices()]) == (pytest.approx(102, abs=8), ["CostWarning", "CostLimitReached"])
+    assert (lab.spent(job), [event for event, _ in lab.notifications()]) == (pytest.approx(102, abs=8), ["CostWarning", "CostLimitReached"])
     lab.service.set_max_cost(job.id, None)
     assert lab.until(job).message == "all 8 members succeeded"
 
@@ -83,7 +83,7 @@ def test_a_project_stops_until_its_next_month(lab: Lab) -> None:
         lab.until(job, is_stopped)
     late = lab.until(lab.submit(project="vision"), is_stopped)
     assert (sum(map(lab.spent, jobs)), late.attempt, lab.get(other).state) == (pytest.approx(82, abs=8), 0, JobState.RUNNING)
-    assert lab.notices() == [("CostWarning", None), ("CostLimitReached", None)]
+    assert lab.notifications() == [("CostWarning", None), ("CostLimitReached", None)]
     lab.service.cancel(other.id)
     lab.until(other)
     lab.look(1, 32 * 86400)

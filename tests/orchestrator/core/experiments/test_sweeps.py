@@ -48,7 +48,7 @@ def test_halving_stops_members_at_their_rungs_although_the_server_keeps_restarti
     assert job.message == f"a-5 ({members[5].id}), with X=5 and loss 0.01111, is the best of 9"
     assert [(member.state, member.checkpoint_step) for member in members[3:6]] == [(S.CANCELLED, 10), (S.CANCELLED, 30), (S.SUCCEEDED, 90)]
     assert [listed.id for listed in lab.store.jobs(None, {}, 100, None)[0]] == [job.id]
-    assert lab.notices() == [("JobSucceeded", job.id)]
+    assert lab.notifications() == [("JobSucceeded", job.id)]
     assert lab.spent(job) == pytest.approx(sum(map(lab.spent, members)))
     assert [(group.key, group.name) for group in lab.costs.usage("job")[0]] == [(job.id, "a")]
     report = ReportService(lab.store, lab.costs, lab.measurements).report(job, 3)

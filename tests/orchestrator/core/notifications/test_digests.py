@@ -25,7 +25,7 @@ def job(at: int, event: str, number: int = 0, overdue_since: float | None = None
 
 
 @pytest.mark.parametrize(
-    ("notices", "messages"),
+    ("notifications", "messages"),
     [
         pytest.param([node(n, n) for n in range(14)], [(50, "NodeLost", 14)], id="a switch"),
         pytest.param([node(at) for at in range(0, 9000, 100)], [(30, "NodeLost", 1)], id="a node flaps"),
@@ -51,16 +51,16 @@ def job(at: int, event: str, number: int = 0, overdue_since: float | None = None
         ),
     ],
 )
-def test_messages(notices: list[Notification], messages: list[tuple[int, str, int]]) -> None:
-    left, health, sent = {n: replace(notice, id=n) for n, notice in enumerate(notices)}, DeliveryHealth(), []
+def test_messages(notifications: list[Notification], messages: list[tuple[int, str, int]]) -> None:
+    left, health, sent = {n: replace(notification, id=n) for n, notification in enumerate(notifications)}, DeliveryHealth(), []
     for now in range(0, 23000, 10):
-        digests, done = plan_digests([notice for notice in left.values() if notice.at <= now], health.heard, now)
+        digests, done = plan_digests([notification for notification in left.values() if notification.at <= now], health.heard, now)
         for digest in digests:
-            sent.append((now, digest.notice.event, 1 + len(digest.notice.others)))
+            sent.append((now, digest.notification.event, 1 + len(digest.notification.others)))
             health = DeliveryResult(now).added_to(health, digest.keys)
             done += digest.parts
-        for notice in done:
-            del left[notice.id]
+        for notification in done:
+            del left[notification.id]
     assert (sent, left) == (messages, {})
 
 

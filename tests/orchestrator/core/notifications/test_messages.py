@@ -35,8 +35,10 @@ BUSY = {"event": True}
 def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason: str, events: list[str]) -> None:
     decision = JobDecision(running(project="vision"), None, NOW)
     decision.set_job_state(state, reason, "private output")
-    notices = build_job_notifications(decision.step())
-    assert [(notice.event, notice.project, "private" in notice.text) for notice in notices] == [(e, "vision", False) for e in events]
+    notifications = build_job_notifications(decision.step())
+    assert [(notification.event, notification.project, "private" in notification.text) for notification in notifications] == [
+        (e, "vision", False) for e in events
+    ]
     assert build_job_notifications(JobUpdate(decision.job, None)) == []
 
 
@@ -70,7 +72,7 @@ def test_long_pauses(minutes: dict[int, dict[str, Any]], reported: list[int]) ->
         step = watch_pause(JobUpdate(job, None, events, changed=False), NOW + 60 * minute)
         assert step.changed == (step.job.pause != pause)
         pause = step.job.pause
-        found += [(minute, notice.event, "private" in notice.text) for notice in build_job_notifications(step)]
+        found += [(minute, notification.event, "private" in notification.text) for notification in build_job_notifications(step)]
     assert found == [(minute, "LongPause", False) for minute in reported]
 
 
@@ -95,7 +97,7 @@ def test_the_plan_watches_pauses() -> None:
         ("*", (), {}, True),
     ],
 )
-def test_who_gets_a_notice(project: str, events: tuple[str, ...], about: dict[str, Any], wanted: bool) -> None:
+def test_who_gets_a_notification(project: str, events: tuple[str, ...], about: dict[str, Any], wanted: bool) -> None:
     assert NotificationReceiver("t", project, events, "https", None, NOW).wants(Notification(NOW, "JobFailed", "", **about)) is wanted
 
 

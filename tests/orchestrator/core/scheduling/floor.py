@@ -35,7 +35,7 @@ def quotas(**gpus: int | Project) -> SchedulerConfig:
     return SchedulerConfig(projects={name: Project(name, {ANY_TYPE: one}) if isinstance(one, int) else one for name, one in gpus.items()})
 
 
-def node_rooms(types: Sequence[str]) -> list[NodeCapacity]:
+def node_capacities(types: Sequence[str]) -> list[NodeCapacity]:
     return [NodeCapacity(str(number), NODE, NODE, labels={GPU_TYPE: kind}) for number, kind in enumerate(types)]
 
 
@@ -43,12 +43,12 @@ def decide(
     nodes: int | Sequence[str], *jobs: PlacementRequest | RunningJob, rules: SchedulerConfig | None = None, now: float = NOW
 ) -> SchedulingResult:
     """``nodes``: how many, or the GPU type of each."""
-    rooms = node_rooms(["H100"] * nodes if isinstance(nodes, int) else nodes)
-    pool, holders = NodePool(rooms), [job for job in jobs if isinstance(job, RunningJob)]
+    capacities = node_capacities(["H100"] * nodes if isinstance(nodes, int) else nodes)
+    pool, holders = NodePool(capacities), [job for job in jobs if isinstance(job, RunningJob)]
     for holder in holders:
         assert pool.take(holder.need, len(holder.nodes), among=pool.nodes_with_capacity(holder.need) & pool.mask(holder.nodes))
     requests = [job for job in jobs if isinstance(job, PlacementRequest)]
-    return schedule_jobs(requests, holders, pool, {one.id: one.labels[GPU_TYPE] for one in rooms}, rules or SchedulerConfig(), now)
+    return schedule_jobs(requests, holders, pool, {one.id: one.labels[GPU_TYPE] for one in capacities}, rules or SchedulerConfig(), now)
 
 
 def outcome(decided: SchedulingResult) -> dict[str, str]:

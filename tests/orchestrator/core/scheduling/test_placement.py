@@ -29,7 +29,7 @@ def want(name: str, nodes: int = 1, cpus: float = 1, gpus: int = 0, memory_gb: f
     )
 
 
-def room(id: str, cpus: float, gpus: int = 0, free: float | None = None) -> NodeCapacity:
+def free_node(id: str, cpus: float, gpus: int = 0, free: float | None = None) -> NodeCapacity:
     return NodeCapacity(id, amounts(cpus, gpus, 8), amounts(cpus if free is None else free, gpus, 8))
 
 
@@ -39,25 +39,25 @@ def run(jobs: list[Job], nodes: list[NodeCapacity] | None) -> dict[str, Any]:
 
 
 TENTHS = [want(c, cpus=0.1, memory_gb=0.1) for c in "abcdefghij"]
-HALF_FREE = room("n1", 4, free=2)
-ONE, TWO = [room("n1", 2)], [room("n1", 2), room("n2", 4)]
+HALF_FREE = free_node("n1", 4, free=2)
+ONE, TWO = [free_node("n1", 2)], [free_node("n1", 2), free_node("n2", 4)]
 ROOM, NODES = "WaitingForRoom", "WaitingForNodes"
 CASES: list[tuple[str, list[Job], list[NodeCapacity] | None, dict[str, Any]]] = [
     ("fits", [want("a")], ONE, {"a": ["n1"]}),
     ("one bundle per node, never two on one", [want("a", nodes=2)], ONE, {"a": NODES}),
     ("all nodes or none", [want("a", nodes=2, cpus=3)], TWO, {"a": NODES}),
     ("best fit", [want("a", cpus=2)], TWO, {"a": ["n1"]}),
-    ("best fit leaves GPUs alone", [want("a")], [room("n1", 2, gpus=4), room("n2", 9)], {"a": ["n2"]}),
-    ("ties by id", [want("a")], [room("n2", 2), room("n1", 2)], {"a": ["n1"]}),
+    ("best fit leaves GPUs alone", [want("a")], [free_node("n1", 2, gpus=4), free_node("n2", 9)], {"a": ["n2"]}),
+    ("ties by id", [want("a")], [free_node("n2", 2), free_node("n1", 2)], {"a": ["n1"]}),
     ("what is given is gone", [want("a", cpus=2), want("b", cpus=1)], ONE, {"a": ["n1"], "b": ROOM}),
     ("the oldest first", [want("a", cpus=2, created_at=NOW), want("b", cpus=2, created_at=NOW - 1)], ONE, {"a": ROOM, "b": ["n1"]}),
     ("priority before age", [want("a", cpus=2, priority=51), want("b", cpus=2, created_at=0.0)], ONE, {"a": ["n1"], "b": ROOM}),
     ("a small one may not take reserved room", [want("a", cpus=4), want("b")], [HALF_FREE], {"a": ROOM, "b": ROOM}),
-    ("but nodes that the other cannot use", [want("a", cpus=4), want("b")], [HALF_FREE, room("n2", 2)], {"a": ROOM, "b": ["n2"]}),
+    ("but nodes that the other cannot use", [want("a", cpus=4), want("b")], [HALF_FREE, free_node("n2", 2)], {"a": ROOM, "b": ["n2"]}),
     ("one that never fits blocks no other job", [want("a", gpus=1), want("b")], ONE, {"a": NODES, "b": ["n1"]}),
     ("no node at all", [want("a")], [], {"a": NODES}),
     ("Ray does not answer", [want("a")], None, {"a": "Unreachable"}),
-    ("fractions of a core add up", TENTHS, [room("n1", 1)], {c: ["n1"] for c in "abcdefghij"}),
+    ("fractions of a core add up", TENTHS, [free_node("n1", 1)], {c: ["n1"] for c in "abcdefghij"}),
 ]  # fmt: skip
 
 
@@ -68,7 +68,7 @@ def test_who_starts(jobs: list[Job], nodes: list[NodeCapacity] | None, expected:
 
 def test_why_one_waits() -> None:
     jobs = [want("a", cpus=2, created_at=1.0), want("b", nodes=2, cpus=2, memory_gb=2)]
-    answers = answers_on(jobs, [room("n1", 2), room("n2", 2)])
+    answers = answers_on(jobs, [free_node("n1", 2), free_node("n2", 2)])
     assert answers["b"] == WaitExplanation(
         "WaitingForRoom", "needs 2 nodes, each with 2 CPUs and 2 GiB of memory; only 1 node has enough free; position 1 in the queue"
     )
@@ -84,7 +84,7 @@ def test_too_little_memory_never_looks_like_enough() -> None:
 
 
 def test_the_pool_counts_resources_of_any_name() -> None:
-    pool = NodePool([room("n1", 2), NodeCapacity("n2", {"tpus": 4}, {"tpus": 4})])
+    pool = NodePool([free_node("n1", 2), NodeCapacity("n2", {"tpus": 4}, {"tpus": 4})])
     assert [pool.take(NodeRequirements(((name, 3),), NodeSelector()), 1) for name in ("fpgas", "tpus", "tpus")] == [None, ["n2"], None]
 
 
@@ -109,7 +109,7 @@ def test_places_count_from_zero() -> None:
     ],
 )
 def test_a_retry_goes_elsewhere(avoided: tuple[str, ...], count: int, placed: list[str]) -> None:
-    answer = answers_on([want("a", nodes=count)], [room(n, 2) for n in ("n1", "n2", "n3")], avoided)["a"]
+    answer = answers_on([want("a", nodes=count)], [free_node(n, 2) for n in ("n1", "n2", "n3")], avoided)["a"]
     assert isinstance(answer, JobPlacement)
     assert [place.node_id for place in answer.nodes] == placed
 
@@ -156,7 +156,7 @@ def test_free_room(machine: Node, of_attempt: dict[str, Any], known: bool, free:
 def test_many_jobs_on_many_nodes_are_placed_as_one_by_one_would_be() -> None:
     """Against the rule itself, word for word: the fullest node that holds the job, then the lower id."""
     jobs = [want(f"{number:03}", cpus=1 + number * 7 % 5, nodes=1 + number % 3, preemptible=True) for number in range(60)]
-    nodes = [room(f"n{number:03}", 6, free=number % 7) for number in range(80)]
+    nodes = [free_node(f"n{number:03}", 6, free=number % 7) for number in range(80)]
     free = {node.id: node.free[CPUS] for node in nodes}
     answers = answers_on(jobs, nodes)
     placed = 0

@@ -14,7 +14,7 @@ from benchmarks.replay import Job, Replay
 from orchestrator.core.model.projects import ANY_TYPE, Project
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.scheduling.scheduler import SchedulingResult
-from tests.orchestrator.core.scheduling.floor import node_rooms, wants
+from tests.orchestrator.core.scheduling.floor import node_capacities, wants
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +52,7 @@ def jobs(draw: st.DrawFn, seconds: st.SearchStrategy[float], span_s: float) -> l
 
 
 def check_pass(cluster: Replay, decided: SchedulingResult) -> None:
-    """The replay itself refuses to give out room that is not free."""
+    """The replay itself refuses to give out capacity that is not free."""
     for name, project in cluster.rules.projects.items():
         own = [job.holder for job in cluster.running.values() if job.holder and job.request.project == name]
         assert not project.quota or sum(holder.gpus for holder in own if not holder.preemptible) <= sum(project.quota.values())
@@ -64,7 +64,7 @@ def check_pass(cluster: Replay, decided: SchedulingResult) -> None:
 @given(clusters(), jobs(st.just(1e9), 60.0))
 def test_without_arrivals_and_new_levels_preemptions_end(made: tuple[list[str], SchedulerConfig], endless: list[Job]) -> None:
     """No minimum run slows a circle of preemptions down, and the run ends before the first level does."""
-    cluster = Replay(node_rooms(made[0]), replace(made[1], min_run_s=0.0), switch_s=0.3, after_pass=check_pass)
+    cluster = Replay(node_capacities(made[0]), replace(made[1], min_run_s=0.0), switch_s=0.3, after_pass=check_pass)
     cluster.submit(endless)
     cluster.run(until=400.0)
     passes = cluster.passes
@@ -75,12 +75,12 @@ def test_without_arrivals_and_new_levels_preemptions_end(made: tuple[list[str], 
 @EXAMPLES
 @given(clusters(), jobs(st.floats(60.0, 6 * HOUR), 4 * HOUR))
 def test_every_job_ends_that_an_idle_cluster_would_start(made: tuple[list[str], SchedulerConfig], finite: list[Job]) -> None:
-    cluster = Replay(node_rooms(made[0]), made[1], after_pass=check_pass)
+    cluster = Replay(node_capacities(made[0]), made[1], after_pass=check_pass)
     cluster.submit(finite)
     cluster.run()
     assert not cluster.running
     for job in (job for job in finite if job.ended_at is None):
-        alone = Replay(node_rooms(made[0]), made[1])
+        alone = Replay(node_capacities(made[0]), made[1])
         alone.submit([again := Job(job.request, 1.0)])
         alone.run()
         assert again.ended_at is None
@@ -97,7 +97,7 @@ def test_an_endless_stream_of_small_jobs_starves_no_large_one(order: str, kind: 
     projects = {"a": Project("a", {ANY_TYPE: 16}), "b": Project("b", {ANY_TYPE: 8})} if kind == "two quotas" else {}
     rules = SchedulerConfig(order, max_wait_s=2 * HOUR, projects=projects)  # type: ignore[arg-type]
     large = Job(wants("large", nodes=2 if projects else 3, project="a", created_at=1000.0), HOUR)
-    cluster, at, stream = Replay(node_rooms(["H100"] * 3), rules), 0.0, list[Job]()
+    cluster, at, stream = Replay(node_capacities(["H100"] * 3), rules), 0.0, list[Job]()
     while at < 5 * HOUR:  # they ask for the whole cluster
         gpus, seconds = small[len(stream) % len(small)]
         request = wants(f"{len(stream):05}", gpus, project="a" if kind == "one project" else "b", created_at=at, preemptible=resumes)

@@ -139,7 +139,7 @@ QUOTAS: dict[str, tuple[SchedulerConfig, Any, list[Any], dict[str, str]]] = {
 
 
 @pytest.mark.parametrize("case", [*BACKFILL, *PREEMPTION])
-def test_who_gets_room(case: str) -> None:
+def test_who_gets_capacity(case: str) -> None:
     nodes, jobs, expected = (BACKFILL | PREEMPTION)[case]
     assert outcome(decide(nodes, *jobs)) == expected
 
@@ -167,17 +167,17 @@ class TestASavedClaim:
     VICTIM = holds("x", "0")
     CLAIMANT = wants("w", claim=decide(1, VICTIM, wants("w")).claims["w"])
 
-    def test_waits_a_moment_for_room_that_ray_does_not_list_yet(self) -> None:
+    def test_waits_a_moment_for_capacity_that_ray_does_not_list_yet(self) -> None:
         assert self.CLAIMANT.claim is not None
         assert self.CLAIMANT.claim.due_at == NOW + CONFIRM_S
 
-    def test_keeps_the_room_from_the_victim_and_from_more_urgent_jobs(self) -> None:
+    def test_keeps_the_capacity_from_the_victim_and_from_more_urgent_jobs(self) -> None:
         assert outcome(decide(1, self.CLAIMANT, wants("x", priority=90), wants("urgent", priority=100, replaces=True))) == {"w": "0"}
 
     def test_is_not_planned_again(self) -> None:
         assert outcome(decide(2, self.CLAIMANT, self.VICTIM, holds("cheaper", "1", **YOUNG))) == {"w": "suspend x"}
 
-    def test_ends_when_other_room_is_free_sooner(self) -> None:
+    def test_ends_when_other_capacity_is_free_sooner(self) -> None:
         assert outcome(decide(2, self.CLAIMANT, self.VICTIM)) == {"w": "1"}
 
     def test_picks_another_victim_if_this_one_cannot_save(self) -> None:
@@ -216,7 +216,7 @@ def test_a_large_borrower_shares_node_by_node() -> None:
     assert outcome(decide(3, holds("x", "012", idle=frozenset("12"), **A), wants("w", **B))) == {"w": "spare x"}
 
 
-def test_a_claim_on_room_that_a_minimum_run_delays_does_not_bind() -> None:
+def test_a_claim_on_capacity_that_a_minimum_run_delays_does_not_bind() -> None:
     running = [holds("x", "01", protected_until=NOW + 3000), holds("y", "2", 4), holds("f", "2", 4, **FIRM)]
     decided = decide(3, *running, wants("v", priority=90), wants("w", 4, 2, priority=80))
     assert outcome(decided) == {"v": "later suspend x", "w": "later suspend y"}

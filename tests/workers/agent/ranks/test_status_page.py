@@ -123,12 +123,12 @@ def test_metrics_that_change_while_they_are_read_are_dropped(status_page: Status
 
 
 def test_too_many_metrics_are_refused_with_the_limit(status_page: StatusPage) -> None:
-    room = layout._METRICS_ROOM
+    capacity = layout._METRICS_CAPACITY
     overhead = len(json.dumps([{"": 1.0}, {}]))
-    status_page.metrics({"k" * (room - overhead): 1.0})
+    status_page.metrics({"k" * (capacity - overhead): 1.0})
     assert list(status_page.read().metrics.values()) == [1.0]
-    with pytest.raises(ValueError, match=f"metrics: {room + 1} bytes as JSON, but the limit is {room}. Pass fewer values"):
-        status_page.metrics({"k" * (room - overhead + 1): 1.0})
+    with pytest.raises(ValueError, match=f"metrics: {capacity + 1} bytes as JSON, but the limit is {capacity}. Pass fewer values"):
+        status_page.metrics({"k" * (capacity - overhead + 1): 1.0})
     assert list(status_page.read().metrics.values()) == [1.0]
 
 

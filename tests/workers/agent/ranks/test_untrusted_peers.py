@@ -1,4 +1,4 @@
-"""Other users and machines cannot pose as a rank. The strangers are real processes of the user ``nobody``."""
+"""Other users and machines cannot pose as a rank. The untrusted peers are real processes of the user ``nobody``."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def test_a_reset_connection_is_distinguished_from_ours_on_the_same_port(tmp_path
                 assert not was_reset(ours)
 
 
-def test_a_stranger_at_a_port_without_a_gate_is_reported(tmp_path: Path) -> None:
+def test_an_untrusted_peer_at_a_port_without_a_gate_is_reported(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)), listener.accept()[0]:
@@ -146,7 +146,7 @@ def test_every_address_of_this_machine_is_its_own() -> None:
     assert not tcp_sockets.is_own_address(ip_address("203.0.113.77"))
 
 
-def test_strangers_cannot_flood_the_events(tmp_path: Path) -> None:
+def test_untrusted_peers_cannot_flood_the_events(tmp_path: Path) -> None:
     for number in range(100):
         report_untrusted_peer(tmp_path, 0, f"the address 10.0.0.{number}", "a port", "refused")
     assert len(read_notes(tmp_path, ())) == MAX_NOTES
@@ -198,7 +198,7 @@ def log(one: Ranked, rank: int) -> str:
     return path.read_text() if path.exists() else ""
 
 
-def strangers(one: Ranked) -> list[str]:
+def untrusted_peers(one: Ranked) -> list[str]:
     return sorted(text.partition(". Find")[0] for _, reason, text in one.context.notes if reason == "StrangerConnected")
 
 
@@ -215,7 +215,7 @@ def test_another_user_cannot_join_through_the_store_that_waits_for_the_next_gene
             (one.work / "go").touch()
             await one.until(lambda: all("weights 42.0" in log(one, rank) for rank in (0, 1)))
             refused = "connected to the ranks' rendezvous store. KeepStep refused the connection, so it got nothing"
-            assert strangers(one) == [f"user {NOBODY} of this machine {refused}"]
+            assert untrusted_peers(one) == [f"user {NOBODY} of this machine {refused}"]
 
     asyncio.run(run())
 
@@ -238,6 +238,6 @@ def test_another_user_at_the_port_of_gloo_is_cut_off_before_the_script_gets_its_
                 theirs = [each for each in tcp_sockets.iter_tcp_sockets() if each.user == NOBODY and each.remote[1] == port]
                 assert [each.state == tcp_sockets.ESTABLISHED for each in theirs] in ([False], [])
             cut = "connected to the port of a process group. KeepStep cut the connection before the rank sent any state"
-            assert strangers(one) == [f"user {NOBODY} of this machine {cut}"]
+            assert untrusted_peers(one) == [f"user {NOBODY} of this machine {cut}"]
 
     asyncio.run(run())

@@ -118,14 +118,14 @@ def test_a_rise_from_before_the_restart_counts_unless_it_had_its_alarm(alarms: t
 
 
 @pytest.mark.parametrize(("finite_step", "words"), [(37, "since step 38"), (30, "steps 31 to 38"), (None, "steps 1 to 38")])
-def test_the_message_names_all_steps_since_the_last_sound_sample(finite_step: int | None, words: str) -> None:
+def test_the_message_names_all_steps_since_the_last_valid_sample(finite_step: int | None, words: str) -> None:
     assert words in decide_group(tried("non_finite"), ranks_seen(rank(0), replace(NAN, finite_step=finite_step)), NOW).group.result.message
 
 
 @pytest.mark.parametrize(
     ("changes", "warns"), [({"restored_at": None}, True), ({"finite_step": 40}, False), ({"nonfinite_since": None}, False)]
 )
-def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_sound(changes: dict[str, Any], warns: bool) -> None:
+def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_valid(changes: dict[str, Any], warns: bool) -> None:
     before = change_group(TRAINS.go(CoordinatorState.FINISHING, NOW), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
     decision = decide_group(before, idle(), NOW)
     assert (decision.reason, "Diverged" in said(decision)) == ("Completed", warns)

@@ -238,7 +238,7 @@ def staged_36(*problems: RestoreRejection | None) -> GroupObservation:
         ),
     ],
 )
-def test_a_sound_checkpoint_that_cannot_be_had_is_not_called_damaged(problems: Any, outcome: Outcome, reason: str) -> None:
+def test_a_valid_checkpoint_that_cannot_be_had_is_not_called_damaged(problems: Any, outcome: Outcome, reason: str) -> None:
     """An older one would lose steps that are there."""
     decision = decide_group(STAGING_36, staged_36(*problems), NOW)
     assert short(decision) == (CoordinatorState.CLOSING, STOP, reason)

@@ -50,7 +50,7 @@ def test_newest_step_that_parity_completes(nodes: list[AgentStatus], step: int |
     assert restore == (step and RestoreOrder(Source.PEER, step, pending=True))
 
 
-def test_a_rank_gets_its_parity_as_a_source_also_if_its_own_part_seems_sound() -> None:
+def test_a_rank_gets_its_parity_as_a_source_also_if_its_own_part_seems_valid() -> None:
     launched = group(CoordinatorState.TRAINING, given=spec(6), restore=RestoreOrder(Source.PEER, 39, pending=True))
     plan = plan_fetches(launched, look(*six(new(0))))
     assert plan[0][0].own == (RebuildPlan((PORTS[4], C), ((2, C), (4, PORTS[4]))),)

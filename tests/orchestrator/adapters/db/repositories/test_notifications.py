@@ -1,4 +1,4 @@
-"""Notices and their targets in both databases."""
+"""Notifications and their targets in both databases."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def received(store: SqlStore) -> dict[str, list[str]]:
     store.outbox.distribute(FENCE)
     found: dict[str, list[str]] = {}
     for target in store.outbox.targets():
-        for notice in store.outbox.pending(target):
-            found.setdefault(target.name, []).append(notice.node or notice.event)
-            store.outbox.save_result(target, NotificationDigest(notice, (notice,)), DeliveryResult(T0), FENCE)
+        for notification in store.outbox.pending(target):
+            found.setdefault(target.name, []).append(notification.node or notification.event)
+            store.outbox.save_result(target, NotificationDigest(notification, (notification,)), DeliveryResult(T0), FENCE)
     return found
 
 
-def test_a_notice_is_saved_with_its_cause_and_only_the_leader_takes_it(store: SqlStore, open_store: Callable[[], SqlStore]) -> None:
+def test_a_notification_is_saved_with_its_cause_and_only_the_leader_takes_it(store: SqlStore, open_store: Callable[[], SqlStore]) -> None:
     add_targets(store, "a", "b")
     job = new_job(project="a")
     failing = JobDecision(store.add_job(job, submitted(job), None, "")[0], None, T0)
