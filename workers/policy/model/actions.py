@@ -33,8 +33,9 @@ class TerminateRanks(AgentOrder[AgentStatus]):
 
 @dataclass(frozen=True)
 class RestartRank(AgentOrder[AgentStatus]):
-    """Kill and replace the process of a serving rank, if the rank has restarted exactly
-    ``restarts`` times in ``generation``.
+    """Kill and replace the process of a serving rank.
+
+    It applies only if the rank has restarted exactly ``restarts`` times in ``generation``.
     """
 
     generation: int
@@ -52,7 +53,7 @@ class PauseRanks(AgentOrder[None]):
 
 @dataclass(frozen=True)
 class ChangeActiveNodes:
-    """Make agents adopt a new lineup.
+    """Make agents adopt new active nodes.
 
     They keep snapshots that no longer belong to their ranks as copies.
     """
@@ -108,8 +109,9 @@ class UnstageCheckpoints(AgentOrder[AgentStatus]):
 
 @dataclass(frozen=True)
 class DropSnapshots(AgentOrder[AgentStatus]):
-    """On nodes with the lineage of ``stale``, remove the steps that ``successor`` has not restored;
-    None: all.
+    """On nodes with the lineage of ``stale``, remove the steps that ``successor`` has not restored.
+
+    Without a successor, remove all.
     """
 
     stale: GenerationId
@@ -132,8 +134,7 @@ class AllowRestore(AgentOrder[AgentStatus]):
 
 @dataclass(frozen=True)
 class SendCopies(AgentOrder[AgentStatus]):
-    """Send the newest snapshots to the copy holder at ``to`` from now on, also in later
-    generations.
+    """Send the newest snapshots to the copy holder at ``to``, also in later generations.
 
     None: stop.
     """

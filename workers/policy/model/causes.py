@@ -9,6 +9,8 @@ from enum import StrEnum
 
 
 class FailureCause(StrEnum):
+    """What went wrong in an incident; finer than ``FailureClass``."""
+
     SIGNAL = "signal"
     EXCEPTION = "exception"
     EXIT_CODE = "exit_code"

@@ -91,24 +91,23 @@ CheckpointTask = SaveCheckpoint | TryRestore | VerifyCheckpoint | PruneCheckpoin
 
 @dataclass(frozen=True)
 class TaskFailed:
-    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: or
-    froze, so another try may work; ``unusable``: a snapshot of this step is damaged or gone, so
-    only another step can be saved.
-    """
+    """Result: a task has failed."""
 
     task: CheckpointTask
     problem: str
-    unwanted: bool = False
-    agent_died: bool = False
+    unwanted: bool = False  # the generation ended first, so storage is not to blame
+    agent_died: bool = False  # or froze, so another try may work
+    # A snapshot of this step is damaged or gone, so only another step can be saved.
     unusable: bool = False
     storage_away: bool = False  # it gave an error, hung, was full or was not mounted
-    is_full: bool = False  # storage has no room, or the quota is used up
+    is_full: bool = False  # storage has no free space, or the quota is used up
 
 
 @dataclass(frozen=True)
 class CheckpointSaved:
-    """``late``: storage committed it after a timeout that was already reported as
-    ``TaskFailed``.
+    """Result: a checkpoint is committed.
+
+    ``late``: storage committed it after a timeout that was already reported as ``TaskFailed``.
     """
 
     record: CheckpointRecord
@@ -117,7 +116,10 @@ class CheckpointSaved:
 
 @dataclass(frozen=True)
 class RestoreTried:
-    """``trials``: by node; None if the ranks were stopped during the test."""
+    """Result: a restore test has ended.
+
+    ``trials``: by node; None if the ranks were stopped during the test.
+    """
 
     task: TryRestore
     trials: tuple[RestoreTestResult | None, ...]
@@ -125,8 +127,9 @@ class RestoreTried:
 
 @dataclass(frozen=True)
 class CheckpointVerified:
-    """``damage``: None if the checkpoint is intact; then ``found`` lists all in storage, newest
-    first.
+    """Result: a checkpoint was read back.
+
+    ``damage``: None if the checkpoint is intact; then ``found`` lists all in storage, newest first.
     """
 
     task: VerifyCheckpoint
@@ -138,7 +141,7 @@ class CheckpointVerified:
 
 @dataclass(frozen=True)
 class CheckpointsPruned:
-    """``stuck``: why some could not be removed."""
+    """Result: checkpoints were removed. ``stuck``: why some could not be removed."""
 
     urls: tuple[str, ...]
     stuck: tuple[str, ...]
@@ -146,6 +149,8 @@ class CheckpointsPruned:
 
 @dataclass(frozen=True)
 class DifferenceNamed:
+    """Result: the arrays in which two replicas differ."""
+
     arrays: str  # see ``replicas.name_arrays``
 
 

@@ -99,7 +99,7 @@ class Group:
     end: EndRequest | None = None
     started_at: float | None = None
     fence: int = 0  # highest fencing token of any server; lower ones are refused
-    preparing: str = ""  # what a node of the lineup does before it can get ready
+    preparing: str = ""  # what an active node does before it can get ready
     replicas: ReplicaState = field(default_factory=ReplicaState)
     protection: ProtectionState = field(default_factory=ProtectionState)
     verification: VerificationState = field(default_factory=VerificationState)
@@ -124,31 +124,27 @@ class Group:
     def may_wait_to_save(self) -> bool:
         """Whether the final checkpoint is tried until storage accepts it.
 
-        A job that should make room trains on instead.
+        A job that should free its nodes trains on instead.
         """
         if self.end is not None:
             return self.end.will_resume
         if self.stage is CoordinatorState.FINISHING or self.result.outcome is not None:
             return True
-        return (
-            not self.membership.should_vacate
-            if self.depends_on_holder
-            else self.membership.vacate is None
-        )
+        if self.depends_on_holder:
+            return not self.membership.should_vacate
+        return self.membership.vacate is None
 
     @property
     def depends_on_holder(self) -> bool:
-        """Whether only the copy holder has the job's state: its one node is lost, or the
-        replacement has not fetched the copy yet.
+        """Whether only the copy holder has the job's state.
+
+        The job's one node is lost, or the replacement has not fetched the copy yet.
         """
         membership = self.membership
         # Another leaving node would have the state too.
         is_replaced = membership.last_trained_size == 1 and len(membership.leaving) == 1
-        return (
-            membership.needs_copy
-            and len(self.spec.nodes) == 1
-            and (bool(membership.lost) or is_replaced)
-        )
+        lacks_state = bool(membership.lost) or is_replaced
+        return membership.needs_copy and len(self.spec.nodes) == 1 and lacks_state
 
     def with_generation(self, **changes: Any) -> Group:
         return replace(self, generation=replace(self.generation, **changes))
@@ -172,12 +168,10 @@ class Group:
         return replace(self, membership=replace(self.membership, **changes))
 
     def with_copy(self, **changes: Any) -> Group:
-        is_same = all(
-            getattr(self.membership.copy, name) == value for name, value in changes.items()
-        )
-        return (
-            self if is_same else self.with_membership(copy=replace(self.membership.copy, **changes))
-        )
+        copy = self.membership.copy
+        if all(getattr(copy, name) == value for name, value in changes.items()):
+            return self
+        return self.with_membership(copy=replace(copy, **changes))
 
     def with_replicas(self, **changes: Any) -> Group:
         return replace(self, replicas=replace(self.replicas, **changes))
@@ -192,14 +186,12 @@ class Group:
     def step_to_keep(self) -> int | None:
         """The step from before a resume that differed, until it has a checkpoint."""
         step = self.verification.differing_step
-        return (
-            None
-            if step is None
-            or any(
-                c.step == step and c.url not in self.stored.damaged for c in self.stored.checkpoints
-            )
-            else step
-        )
+        if step is None:
+            return None
+        for checkpoint in self.stored.checkpoints:
+            if checkpoint.step == step and checkpoint.url not in self.stored.damaged:
+                return None
+        return step
 
     @property
     def later_stage(self) -> LaterStage | None:
@@ -219,14 +211,13 @@ class Group:
 
     def place(self, index: int) -> NodePlace:
         position = self.spec.positions.get(index)
-        return (
-            next(place for place in self.members if place.index == index)
-            if position is None
-            else self.spec.nodes[position]
-        )
+        if position is not None:
+            return self.spec.nodes[position]
+        return next(place for place in self.members if place.index == index)
 
     def report_of(self, rank: int | None) -> RankReport | None:
-        return next((r for r in (*self.ranks, *self.serving) if r.rank == rank), None)
+        reports = (*self.ranks, *self.serving)
+        return next((report for report in reports if report.rank == rank), None)
 
     def with_event(
         self,
@@ -269,15 +260,14 @@ class Group:
             *self.stored.checkpoints,
             self.stored.bypassed,
         ]
-        return max(
-            (c.step for c in stored if c and c.url not in bad and not self.has_abandoned(c)),
-            default=None,
-        )
+        valid = (entry for entry in stored if entry and entry.url not in bad)
+        return max((entry.step for entry in valid if not self.has_abandoned(entry)), default=None)
 
     @property
     def is_rolling_back(self) -> bool:
         """Whether the nodes' memory may still hold states that a rollback has abandoned."""
-        return any(not rollback.is_done for rollback in self.protection.rollbacks[-1:])
+        rollbacks = self.protection.rollbacks
+        return bool(rollbacks) and not rollbacks[-1].is_done
 
     def has_abandoned(self, checkpoint: CheckpointRecord | CatalogEntry) -> bool:
         is_marked = isinstance(checkpoint, CatalogEntry) and checkpoint.abandoned
@@ -292,7 +282,8 @@ class Group:
         A job may have stages with and without snapshots.
         """
         return self.progress.reports_steps and not any(
-            r.has_stepped_down and r.generation == self.generation.number for r in self.ranks
+            rank.has_stepped_down and rank.generation == self.generation.number
+            for rank in self.ranks
         )
 
     @property
@@ -301,21 +292,16 @@ class Group:
 
         During a rollback, they are not.
         """
-        return (
-            self.progress.reports_steps
-            and self.generation.number >= self.spec.first_generation
-            and not self.is_rolling_back
-        )
+        has_launched = self.generation.number >= self.spec.first_generation
+        return self.progress.reports_steps and has_launched and not self.is_rolling_back
 
     @property
     def backing_off(self) -> bool:
         """Whether all ranks have ended and the next start is delayed."""
         stopped_at = self.recovery.stopped_at if self.recovery is not None else None
-        return (
-            self.stage == CoordinatorState.STOPPING
-            and stopped_at is not None
-            and stopped_at < (self.history.not_before or 0.0)
-        )
+        if self.stage != CoordinatorState.STOPPING or stopped_at is None:
+            return False
+        return stopped_at < (self.history.not_before or 0.0)
 
     @property
     def first(self) -> bool:
@@ -333,19 +319,16 @@ class Group:
     @property
     def fetching(self) -> bool:
         """Whether ranks start while their nodes still verify or fetch the state."""
-        return (
-            self.restore is not None
-            and self.restore.pending
-            and self.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING)
-        )
+        is_pending = self.restore is not None and self.restore.pending
+        return is_pending and self.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING)
 
     @property
     def is_stepping(self) -> bool:
         """Whether every rank of this generation has reported a step, new or repeated."""
         stepped = [
-            r
-            for r in self.ranks
-            if r.generation == self.generation.number and r.step and not r.counted
+            rank
+            for rank in self.ranks
+            if rank.generation == self.generation.number and rank.step and not rank.counted
         ]
         return len(stepped) == self.spec.world_size
 
@@ -360,7 +343,12 @@ def new_group(spec: GroupSpec, now: float) -> Group:
         now,
         Generation(spec.first_generation - 1),
         GroupMembership(next_index=len(spec.nodes)),
-        TimeAccount(now, now, spec.first_generation - 1, spec.prior_best_step or counted_best),
+        TimeAccount(
+            opened_at=now,
+            until=now,
+            generation=spec.first_generation - 1,
+            best_step=spec.prior_best_step or counted_best,
+        ),
         protection=protection,
         history=FailureHistory(spec.prior_failures),
         progress=StepProgress(
@@ -374,14 +362,12 @@ def new_group(spec: GroupSpec, now: float) -> Group:
 
 @dataclass(frozen=True)
 class GroupDecision:
-    """``reason``: a stable token; ``look_again_at``: when to decide again even if nothing
-    changes.
-    """
+    """The next state of a group, and what its coordinator should do."""
 
     group: Group
     actions: tuple[CoordinatorAction, ...]
-    reason: str
-    look_again_at: float | None = None
+    reason: str  # a stable token
+    look_again_at: float | None = None  # when to decide again even if nothing changes
 
 
 Transition = GroupDecision | Group  # a decision, or the next state, which is handled at once

@@ -63,68 +63,47 @@ def describe_phase(group: Group) -> tuple[GroupPhase, str]:
             "saving the final state after the loss of a node; all ranks exited with code 0",
         )
     if group.storage_wait is not None:
-        phase = (
-            GroupPhase.RUNNING
-            if group.stage is CoordinatorState.TRAINING
-            else SHOWN[group.stage][1]
+        text = (
+            f"waiting for storage: {group.storage_wait.problem}. "
+            "The job keeps its state, and continues when the storage works"
         )
-        return (
-            phase,
-            (
-                f"waiting for storage: {group.storage_wait.problem}. "
-                "The job keeps its state, and continues when the storage works"
-            ),
-        )
+        if group.stage is CoordinatorState.TRAINING:
+            return GroupPhase.RUNNING, text
+        return SHOWN[group.stage][1], text
     if group.backing_off:
         return GroupPhase.RECOVERING, _delay_text(group)
     if group.stage == CoordinatorState.REPLACING and not group.membership.spares:
-        return (
-            GroupPhase.RECOVERING,
-            (
-                "waiting for a free node, at most timeouts.replace_s = "
-                f"{group.spec.timeouts.replace_s:g} s"
-            ),
-        )
+        limit_s = group.spec.timeouts.replace_s
+        text = f"waiting for a free node, at most timeouts.replace_s = {limit_s:g} s"
+        return GroupPhase.RECOVERING, text
     if group.stage == CoordinatorState.TRAINING:
-        if (
-            group.generation.training
-            and group.spec.outputs
-            and group.ranks
-            and all(r.exit_code == 0 for r in group.ranks)
-        ):
-            return GroupPhase.RUNNING, "storing the outputs; all ranks exited with code 0"
         if group.generation.training:
             return GroupPhase.RUNNING, _training_text(group)
         phase = GroupPhase.STARTING if first else GroupPhase.RECOVERING
-        if group.fetching:
-            return phase, "verifying the state, and copying missing parts from other nodes' memory"
-        if group.is_stepping and group.restore is not None and group.progress.best_step is not None:
-            return phase, f"repeating steps {group.restore.step + 1} to {group.progress.best_step}"
-        if group.progress.counted_step and any(
-            r.loaded_step and r.generation == group.generation.number for r in group.ranks
-        ):
-            return (
-                phase,
-                (
-                    "repeating the steps from the script's own checkpoint to step "
-                    f"{group.progress.counted_step}"
-                ),
-            )
-        return phase, "waiting for the first new step"
+        return phase, _starting_text(group)
     if group.stage == CoordinatorState.WARMING and group.preparing:
         return (GroupPhase.PREPARING if first else GroupPhase.RECOVERING), group.preparing
     at_first, later, message = SHOWN[group.stage]
     return (at_first if first else later), message
 
 
+def _starting_text(group: Group) -> str:
+    if group.fetching:
+        return "verifying the state, and copying missing parts from other nodes' memory"
+    if group.is_stepping and group.restore is not None and group.progress.best_step is not None:
+        return f"repeating steps {group.restore.step + 1} to {group.progress.best_step}"
+    counted_step = group.progress.counted_step
+    ranks = (rank for rank in group.ranks if rank.generation == group.generation.number)
+    if counted_step and any(rank.loaded_step for rank in ranks):
+        return f"repeating the steps from the script's own checkpoint to step {counted_step}"
+    return "waiting for the first new step"
+
+
 def _delay_text(group: Group) -> str:
-    if (
-        group.history.not_before is None
-        or not group.history.failures
-        or group.history.failures[-1].kind != FailureClass.USER
-    ):
+    failures = group.history.failures
+    if group.history.not_before is None or not failures or failures[-1].kind != FailureClass.USER:
         return "the same failure occurred again without a new step, so the next start is delayed"
-    pause_s = group.history.not_before - group.history.failures[-1].at
+    pause_s = group.history.not_before - failures[-1].at
     return (
         f"the script had an error. The job waits {pause_s:.0f} s before it tries again, "
         "in case a short outage was the cause"
@@ -132,11 +111,13 @@ def _delay_text(group: Group) -> str:
 
 
 def _training_text(group: Group) -> str:
+    if group.spec.outputs and group.ranks and all(rank.exit_code == 0 for rank in group.ranks):
+        return "storing the outputs; all ranks exited with code 0"
     size = len(group.spec.nodes)
     full = group.spec.resources.nodes
-    text = f"generation {group.generation.number} is training" + (
-        f" on {size} of {full} nodes" if size < full else ""
-    )
+    text = f"generation {group.generation.number} is training"
+    if size < full:
+        text += f" on {size} of {full} nodes"
     if group.membership.vacate is not None and not group.membership.refusal:
         return f"{text}; it is giving up nodes, because {group.membership.vacate.why}"
     draining = ", ".join(

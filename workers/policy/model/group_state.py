@@ -55,7 +55,7 @@ class RecoveryProgress:
 
 @dataclass(frozen=True)
 class StorageWait:
-    """See ``workers.policy.recovery.storage_wait``. Times are Unix seconds."""
+    """A wait for storage; see ``workers.policy.recovery.storage_wait``. Times are Unix seconds."""
 
     since: float
     problem: str
@@ -75,7 +75,7 @@ class RankRestart:
 
 @dataclass(frozen=True)
 class PlannedMove:
-    """A planned change of the lineup. ``step``: ranks pause after it; None: they get SIGTERM.
+    """A planned change of nodes. ``step``: ranks pause after it; None: they get SIGTERM.
 
     ``save``: write a checkpoint first. A job that shrinks gives its nodes away before it knows that
     it can train without them.
@@ -105,8 +105,9 @@ class TimeAccount:
 
 @dataclass(frozen=True)
 class VerificationState:
-    """See ``workers.policy.integrity.verification`` and
-    ``workers.policy.integrity.step_replay``.
+    """What an attempt knows about the correctness of its resumes.
+
+    See ``workers.policy.integrity.verification`` and ``workers.policy.integrity.step_replay``.
     """
 
     resumes: tuple[ResumeResult, ...] = ()
@@ -137,9 +138,9 @@ class StepProgress:
 
     reports_steps: bool = False  # in any generation of the job, so later ones are expected to
     best_step: int | None = None
-    # the optimizer's highest, if the script reports no steps; 0: a restart does not continue it
+    # The optimizer's highest step, if the script reports none; 0: a restart does not continue it.
     counted_step: int | None = None
-    # longest time between two steps that did not end in a hang, over all attempts, seconds
+    # The most seconds between two steps that did not end in a hang, over all attempts.
     longest_pause: float = 0.0
 
     @property
@@ -165,22 +166,22 @@ class CheckpointInventory:
     checkpoints: tuple[CheckpointRecord, ...] = ()  # committed by this attempt, oldest first
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
     excluded: tuple[CatalogEntry, ...] = ()  # damaged checkpoints that this attempt ignores
-    # the newest checkpoint, if this attempt has begun with its base instead
+    # The newest checkpoint, if this attempt has begun with its base instead.
     bypassed: CatalogEntry | None = None
     pruned: tuple[str, ...] = ()  # urls that retention removed
-    # of the state from before a resume that differed; retention keeps its checkpoint
+    # The step from before a resume that differed. Retention keeps its checkpoint.
     kept_step: int | None = None
 
     @property
     def damaged(self) -> frozenset[str]:
         """URLs of checkpoints that were damaged when last read."""
-        newest = {c.url: c.problem for c in self.checks}
+        newest = {check.url: check.problem for check in self.checks}
         return frozenset(url for url, problem in newest.items() if problem is not None)
 
     @property
     def barred(self) -> frozenset[str]:
         """URLs of ``excluded``."""
-        return frozenset(c.url for c in self.excluded)
+        return frozenset(entry.url for entry in self.excluded)
 
 
 @dataclass(frozen=True)

@@ -20,12 +20,12 @@ class SpareNode:
 
 @dataclass(frozen=True)
 class CopyState:
-    """See ``workers.policy.snapshots.copy_holders``."""
+    """What a group knows about its copy holder. See ``workers.policy.snapshots.copy_holders``."""
 
     bytes: int = 0  # that a holder needs; 0: the group wants none
     granted: NodePlace | None = None  # as in the last grant
     holder: NodePlace | None = None  # until it is retired
-    # Of the newest holder, and of earlier ones that may not be released yet.
+    # Indexes of the newest holder, and of earlier ones that may not be released yet.
     indexes: frozenset[int] = frozenset()
     has_step: bool = False  # when the holder last answered
     is_usable: bool = False  # the job can promise that copy
@@ -42,39 +42,38 @@ class CopyState:
 
     @property
     def wanted_bytes(self) -> int:
-        """0 makes the server withdraw a holder that has ended without a fault, so that it can name
+        """The bytes to request for a holder.
+
+        0 makes the server withdraw a holder that has ended without a fault, so that it can name
         the next one.
         """
         granted = self.granted
-        is_spent = (
-            self.holder is None
-            and granted is not None
-            and granted.index <= self.last_index
-            and granted.node_id not in self.failed
-        )
+        if self.holder is not None or granted is None:
+            return self.bytes
+        is_spent = granted.index <= self.last_index and granted.node_id not in self.failed
         return 0 if is_spent else self.bytes
 
 
 @dataclass(frozen=True)
 class GroupMembership:
-    """The nodes of a group besides its lineup, and the facts that decide the next lineup.
+    """The nodes of a group that do not train, and the facts that decide the next active nodes.
 
     See ``workers.policy.membership.active_nodes``.
     """
 
     next_index: int
     spares: tuple[SpareNode, ...] = ()
-    leaving: tuple[NodePlace, ...] = ()  # they offer their snapshots until the lineup has its state
+    leaving: tuple[NodePlace, ...] = ()  # they offer snapshots until active nodes have the state
     retired: tuple[NodePlace, ...] = ()  # their agents and reservations are being removed
-    # Indexes in the lineup; a node that is cut off may come back.
+    # Indexes of active nodes; a node that is cut off may come back.
     lost: frozenset[int] = frozenset()
     draining: frozenset[int] = frozenset()  # indexes
     sick: dict[int, str] = field(default_factory=dict)  # index of a draining node -> its fault
-    short_since: float | None = None  # since when the lineup has a lost or draining node
+    short_since: float | None = None  # since when an active node is lost or draining
     # Node id -> until when the job does not want it.
     shunned: dict[str, float] = field(default_factory=dict)
     elastic: bool = False  # the script allows another number of ranks
-    # Nodes in the last lineup that trained; None: the current one has trained.
+    # How many nodes trained last; None: the current active nodes have trained.
     last_trained_size: int | None = None
     failed_sizes: frozenset[int] = frozenset()  # numbers of nodes with which the script failed
     vacate: Vacate | None = None
@@ -91,7 +90,9 @@ class GroupMembership:
     def bystanders(self) -> tuple[NodePlace, ...]:
         """The copy holder, while nothing may wait for it."""
         holder = self.copy.holder
-        return () if holder is None or holder in (*self.leaving, *self.retired) else (holder,)
+        if holder is None or holder in (*self.leaving, *self.retired):
+            return ()
+        return (holder,)
 
     @property
     def should_vacate(self) -> bool:
@@ -100,5 +101,5 @@ class GroupMembership:
 
     @property
     def is_untried(self) -> bool:
-        """Whether the lineup has changed and has not trained yet."""
+        """Whether the active nodes have changed and have not trained yet."""
         return self.last_trained_size is not None

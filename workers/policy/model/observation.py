@@ -71,7 +71,7 @@ class GroupObservation:
     ``catalog``: checkpoints in storage, newest first; None: not read in this recovery yet.
     """
 
-    agents: tuple[AgentObservation, ...]  # of the lineup, in its order
+    agents: tuple[AgentObservation, ...]  # of the active nodes, in their order
     catalog: tuple[CatalogEntry, ...] | None = None
     catalog_problem: str | None = None
     end: EndRequest | None = None
@@ -97,70 +97,66 @@ class GroupObservation:
 
 def list_lost_agents(seen: GroupObservation, now: float) -> list[AgentObservation]:
     """Return agents whose process or node ended, or that have not responded for too long."""
-    return [a for a in seen.agents if a.died or a.node_lost or _is_silent(a, now)]
+    return [
+        agent for agent in seen.agents if agent.died or agent.node_lost or _is_silent(agent, now)
+    ]
 
 
 def list_state_holders(group: Group, seen: GroupObservation) -> tuple[AgentObservation, ...]:
-    """Return the agents whose memory can be used: those of the lineup and of leaving nodes."""
+    """Return the agents whose memory can be used: those of active and leaving nodes."""
     leaving = {place.index for place in group.membership.leaving}
-    return (*seen.agents, *(a for a in seen.others if a.index in leaving))
+    return (*seen.agents, *(agent for agent in seen.others if agent.index in leaving))
 
 
 def list_checkpoint_writers(group: Group, seen: GroupObservation) -> tuple[AgentObservation, ...]:
-    """Return the agents that can write a final checkpoint: those of the lineup, or else the copy
-    holder.
-    """
-    return seen.agents or tuple(
-        a for a in list_state_holders(group, seen) if a.index in group.membership.copy.indexes
-    )
+    """Return who can write a final checkpoint: the active nodes' agents, else the copy holder."""
+    if seen.agents:
+        return seen.agents
+    holders = list_state_holders(group, seen)
+    return tuple(agent for agent in holders if agent.index in group.membership.copy.indexes)
 
 
 def _is_silent(agent: AgentObservation, now: float) -> bool:
-    return agent.missing_since is not None and now - agent.missing_since >= (
-        AGENT_PAUSED_S if agent.alive else AGENT_LOST_S
-    )
+    limit_s = AGENT_PAUSED_S if agent.alive else AGENT_LOST_S
+    return agent.missing_since is not None and now - agent.missing_since >= limit_s
 
 
 def are_all_ranks_stopped(seen: GroupObservation) -> bool:
     """Return whether no rank runs on any node."""
-    return all(a.status and a.status.stopped for a in seen.agents)
+    return all(agent.status and agent.status.stopped for agent in seen.agents)
 
 
 def is_copying_files(seen: GroupObservation) -> bool:
     """Return whether a node that responds is copying the script's files or logs."""
-    return any(
-        a.status and a.status.copying and a.missing_since is None and not a.node_lost
-        for a in seen.agents
-    )
+    copying = (agent for agent in seen.agents if agent.status and agent.status.copying)
+    return any(agent.missing_since is None and not agent.node_lost for agent in copying)
 
 
 def find_storage_problem(group: Group, seen: GroupObservation, *, needs_writes: bool) -> str | None:
     """Return what the probe of a responding node has found."""
-    for status in (a.status for a in seen.agents if a.status and a.missing_since is None):
-        problem = status.storage.read_problem or (
-            status.storage.write_problem if needs_writes else None
-        )
+    for agent in seen.agents:
+        status = agent.status
+        if status is None or agent.missing_since is not None:
+            continue
+        write_problem = status.storage.write_problem if needs_writes else None
+        problem = status.storage.read_problem or write_problem
         if problem is not None:
-            return (
-                f"node {group.place(status.index).label} cannot use {group.spec.storage_url}: "
-                f"{problem}"
-            )
+            node = group.place(status.index).label
+            return f"node {node} cannot use {group.spec.storage_url}: {problem}"
     return None
 
 
 def list_rank_reports(
     group: Group, seen: GroupObservation, serving: bool = False
 ) -> tuple[RankReport, ...]:
-    """Return the reports of the current generation's training ranks, or of its ``serving`` ones,
-    sorted by rank.
-    """
-    found = [
-        r
-        for a in seen.agents
-        if a.status
-        for r in a.status.ranks
-        if r.generation == group.generation.number and r.serves == serving
+    """Return this generation's reports of training ranks, or ``serving`` ones, sorted by rank."""
+    reports = [
+        report
+        for agent in seen.agents
+        if agent.status
+        for report in agent.status.ranks
+        if report.generation == group.generation.number and report.serves == serving
     ]
     if group.progress.reports_steps:  # updates before keepstep.start() are not steps
-        found = [r.without_counted_steps() for r in found]
-    return tuple(sorted(found, key=lambda r: r.rank))
+        reports = [report.without_counted_steps() for report in reports]
+    return tuple(sorted(reports, key=lambda report: report.rank))

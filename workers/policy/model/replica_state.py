@@ -10,6 +10,8 @@ from enum import StrEnum
 
 
 class ReplicaRemedy(StrEnum):
+    """What a group does about replicas that differ."""
+
     ROLL_BACK = "roll_back"
     SEPARATE = "separate"  # each rank saves its whole replica
     SKIP_STEP = "skip_step"  # only the last step differs
@@ -17,6 +19,8 @@ class ReplicaRemedy(StrEnum):
 
 @dataclass(frozen=True)
 class ReplicaDifference:
+    """A step at which the replicas of two ranks differed."""
+
     generation: int
     step: int
     ranks: tuple[int, int]  # one with the most common replica, and one with another
@@ -27,12 +31,14 @@ class ReplicaDifference:
     evidence: str = ""  # empty until the arrays are named
     separate_from: int | None = None  # see ``ReplicaDigest``, for all ranks
     found_at: float = 0.0
-    # It ended before its replicas were separate, and later snapshots carry its mixed state.
+    # The stage ended before its replicas were separate, and later snapshots carry its mixed state.
     stage_is_unsaved: bool = False
 
 
 @dataclass(frozen=True)
 class ReplicaState:
+    """What the comparisons of a group's replicas have shown."""
+
     difference: ReplicaDifference | None = None  # until a later generation has restored its state
     blames_script: bool = False
     # The last restart may have hidden a difference that began after this step.
@@ -41,25 +47,26 @@ class ReplicaState:
     @property
     def stay_apart(self) -> bool:
         """Whether the replicas will differ after a restart too."""
-        return self.blames_script or (
-            self.difference is not None and self.difference.remedy is ReplicaRemedy.SEPARATE
-        )
+        if self.blames_script:
+            return True
+        return self.difference is not None and self.difference.remedy is ReplicaRemedy.SEPARATE
 
     def compares(self, step: int) -> bool:
         """Return whether a difference at ``step`` would be a new one."""
-        found = self.difference
-        return found is None or (
-            found.remedy is ReplicaRemedy.SKIP_STEP and bool(found.evidence) and step > found.step
-        )
+        difference = self.difference
+        if difference is None:
+            return True
+        is_skipped = difference.remedy is ReplicaRemedy.SKIP_STEP
+        return is_skipped and bool(difference.evidence) and step > difference.step
 
     def bars(self, step: int) -> bool:
         """Return whether the snapshots of ``step`` may mix replicas.
 
         A difference may have begun long before it showed.
         """
-        found = self.difference
-        if found is None:
+        difference = self.difference
+        if difference is None:
             return False
-        if found.remedy is ReplicaRemedy.SKIP_STEP:
-            return step == found.step
-        return found.separate_from is None or step < found.separate_from
+        if difference.remedy is ReplicaRemedy.SKIP_STEP:
+            return step == difference.step
+        return difference.separate_from is None or step < difference.separate_from
