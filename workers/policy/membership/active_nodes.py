@@ -1,8 +1,6 @@
-"""PURE: keeps track of the nodes of a group, and chooses its lineup: the nodes that train, in the
-order of their ranks.
+"""PURE: tracks a group's nodes, and chooses the active ones: those that train, in rank order.
 
-    granted by the server -> spare -> active -> leaving (hands over its state)
-    -> retired -> released
+    granted by the server -> spare -> active -> leaving (hands over state) -> retired -> released
 
 A node only moves to the right. If the same machine is granted again, it gets a new index and starts
 with empty memory.
@@ -15,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from keepstep.reasons import EventReason
-from workers.contract.messages import NodePlace, NodeReport
+from workers.contract.messages import Grant, NodePlace, NodeReport
 from workers.policy.membership.lost_nodes import find_lost_nodes
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.membership import GroupMembership, SpareNode
@@ -28,39 +26,11 @@ ActiveNodes = tuple[NodePlace, ...]
 
 
 def update_membership(group: Group, seen: GroupObservation, now: float) -> Group:
-    """Accept granted nodes as spares, record which nodes must go, and retire spares that are unfit
-    or not needed.
-    """
+    """Accept granted nodes as spares, record which must go, and retire unfit or surplus spares."""
     membership = group.membership
     if seen.grant is not None:
-        for place in group.spec.nodes:
-            if place.index in seen.grant.draining and place.index not in membership.draining:
-                text = (
-                    f"node {place.label} is being drained, so the job will leave it. "
-                    f"`keepstep node get {place.label}` says why"
-                )
-                text = (
-                    text
-                    if seen.grant.vacate is None
-                    else f"the job will leave node {place.label}, because {seen.grant.vacate.why}"
-                )
-                group = group.with_event(now, EventReason.NODES_CHANGING, text)
-        if seen.grant.vacate != membership.vacate:
-            membership = replace(membership, vacate=seen.grant.vacate, refusal="")
-        new = tuple(
-            SpareNode(place, now)
-            for place in seen.grant.nodes
-            if place.index >= membership.next_index
-        )
-        next_index = max([membership.next_index, *(spare.place.index + 1 for spare in new)])
-        membership = replace(
-            membership,
-            spares=membership.spares + new,
-            next_index=next_index,
-            draining=seen.grant.draining,
-            sick=seen.grant.sick,
-        )
-        membership = replace(membership, unwanted=seen.grant.unwanted)
+        group = _report_new_drains(group, seen.grant, now)
+        membership = _apply_grant(membership, seen.grant, now)
     lost = frozenset(find_lost_nodes(group, seen, now))
     short = any(
         place.index in lost or place.index in membership.draining for place in group.spec.nodes
@@ -72,20 +42,47 @@ def update_membership(group: Group, seen: GroupObservation, now: float) -> Group
         retired=tuple(place for place in membership.retired if place.index not in seen.released),
         shunned=_still_shunned(membership, now),
     )
-    group = group if membership == group.membership else replace(group, membership=membership)
+    if membership != group.membership:
+        group = replace(group, membership=membership)
     agents = {agent.index: agent for agent in seen.others}
     recalled = seen.grant.recalled & _find_idle_spares(group) if seen.grant else frozenset()
-    return (
-        _retire_spares(_retire_gone(group, agents, now), agents, recalled, now)
-        if membership.spares or membership.leaving
-        else group
+    if not membership.spares and not membership.leaving:
+        return group
+    return _retire_spares(_retire_gone(group, agents, now), agents, recalled, now)
+
+
+def _report_new_drains(group: Group, grant: Grant, now: float) -> Group:
+    for place in group.spec.nodes:
+        if place.index not in grant.draining or place.index in group.membership.draining:
+            continue
+        if grant.vacate is None:
+            text = (
+                f"node {place.label} is being drained, so the job will leave it. "
+                f"`keepstep node get {place.label}` says why"
+            )
+        else:
+            text = f"the job will leave node {place.label}, because {grant.vacate.why}"
+        group = group.with_event(now, EventReason.NODES_CHANGING, text)
+    return group
+
+
+def _apply_grant(membership: GroupMembership, grant: Grant, now: float) -> GroupMembership:
+    if grant.vacate != membership.vacate:
+        membership = replace(membership, vacate=grant.vacate, refusal="")
+    new = [place for place in grant.nodes if place.index >= membership.next_index]
+    return replace(
+        membership,
+        spares=membership.spares + tuple(SpareNode(place, warming_since=now) for place in new),
+        next_index=max([membership.next_index, *(place.index + 1 for place in new)]),
+        draining=grant.draining,
+        sick=grant.sick,
+        unwanted=grant.unwanted,
     )
 
 
 def _still_shunned(membership: GroupMembership, now: float) -> dict[str, float]:
-    asks_since = max(
-        [membership.short_since or now, *(until - SHUN_S for until in membership.shunned.values())]
-    )
+    shunned_at = (until - SHUN_S for until in membership.shunned.values())
+    asks_since = max([membership.short_since or now, *shunned_at])
     if membership.lost and not membership.spares and now - asks_since > SHORT_SHUN_S:
         return {}
     return {node: until for node, until in membership.shunned.items() if until > now}
@@ -106,18 +103,15 @@ def _retire_gone(group: Group, agents: Mapping[int, AgentObservation], now: floa
 def _can_await_holder(group: Group) -> bool:
     """Return whether a silent holder delays nothing, because the job has no node to train on."""
     membership = group.membership
-    is_ending = (
-        group.end is not None or group.result.outcome is not None or membership.should_vacate
-    )
-    has_no_node = bool(membership.lost) and all(
-        spare.warming_since is not None for spare in membership.spares
-    )
-    return (
-        group.depends_on_holder
-        and has_no_node
-        and group.stage in (CoordinatorState.REPLACING, CoordinatorState.SAVING)
-        and not is_ending
-    )
+    all_warming = all(spare.warming_since is not None for spare in membership.spares)
+    has_no_node = bool(membership.lost) and all_warming
+    is_waiting = group.stage in (CoordinatorState.REPLACING, CoordinatorState.SAVING)
+    return group.depends_on_holder and has_no_node and is_waiting and not _is_ending(group)
+
+
+def _is_ending(group: Group) -> bool:
+    has_outcome = group.result.outcome is not None
+    return group.end is not None or has_outcome or group.membership.should_vacate
 
 
 def _retire_spares(
@@ -125,47 +119,39 @@ def _retire_spares(
 ) -> Group:
     ready = {index for index, agent in agents.items() if _is_ready(agent)}
     spares = tuple(
-        SpareNode(s.place, None if s.place.index in ready else s.warming_since or now)
-        for s in group.membership.spares
+        SpareNode(spare.place, None if spare.place.index in ready else spare.warming_since or now)
+        for spare in group.membership.spares
     )
     group = group.with_membership(spares=spares)
     for spare in reversed(spares):
         place = spare.place
-        problem = _problem(
-            group, spare, agents.get(place.index, AgentObservation(place.index, None)), now
-        )
+        agent = agents.get(place.index, AgentObservation(place.index, status=None))
+        problem = _find_spare_problem(group, spare, agent, now)
         if problem is not None:
             text = f"node {place.label} cannot stand in: {problem}. The job asks for another one"
             group = shun_node(group, place, now).with_event(now, EventReason.NODES_CHANGING, text)
         elif place.index in recalled:
-            group = group.with_event(
-                now,
-                EventReason.NODES_CHANGING,
-                f"spare node {place.label} was cordoned, or another job needs it",
-            )
-        if (
-            problem is not None
-            or place.index in group.membership.draining | recalled
-            or _count_missing_nodes(group) + _wanted_spares(group) < 0
-        ):
+            text = f"spare node {place.label} was cordoned, or another job needs it"
+            group = group.with_event(now, EventReason.NODES_CHANGING, text)
+        must_go = problem is not None or place.index in group.membership.draining | recalled
+        if must_go or _count_missing_nodes(group) + _wanted_spares(group) < 0:
             spares = tuple(other for other in group.membership.spares if other is not spare)
             group = group.with_membership(spares=spares, retired=(*group.membership.retired, place))
     return group
 
 
-def _problem(group: Group, spare: SpareNode, agent: AgentObservation, now: float) -> str | None:
+def _find_spare_problem(
+    group: Group, spare: SpareNode, agent: AgentObservation, now: float
+) -> str | None:
     """Return why a spare is of no use, or None."""
     start_s = group.spec.timeouts.start_s
     if agent.status is not None and agent.status.problem:
-        # The former ends the job.
-        return (
-            None if agent.status.input_changed and group.membership.lost else agent.status.problem
-        )
+        if agent.status.input_changed and group.membership.lost:
+            return None  # this ends the job instead
+        return agent.status.problem
     if spare.warming_since is not None and now - spare.warming_since > group.spec.ready_s:
-        return (
-            f"it was not ready within timeouts.start_s = {start_s:g} s"
-            + " and timeouts.prepare_s" * group.spec.prepares
-        )
+        text = f"it was not ready within timeouts.start_s = {start_s:g} s"
+        return f"{text} and timeouts.prepare_s" if group.spec.prepares else text
     starting = agent.status is None and not agent.node_lost
     return None if starting else _why_gone(agent, now)
 
@@ -178,12 +164,9 @@ def _why_gone(agent: AgentObservation, now: float) -> str | None:
 
 
 def _is_ready(agent: AgentObservation) -> bool:
-    return (
-        agent.status is not None
-        and agent.status.ready
-        and agent.missing_since is None
-        and not (agent.died or agent.node_lost)
-    )
+    if agent.died or agent.node_lost or agent.missing_since is not None:
+        return False
+    return agent.status is not None and agent.status.ready
 
 
 def shun_node(group: Group, place: NodePlace, now: float) -> Group:
@@ -194,10 +177,12 @@ def build_node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants."""
     membership = group.membership
     lacking = _count_missing_nodes(group)
-    ending = group.end is not None or group.result.outcome is not None or membership.should_vacate
+    ending = _is_ending(group)
+    members = frozenset(place.index for place in group.members)
+    retired = frozenset(place.index for place in membership.retired)
+    holder = membership.copy.holder
     return NodeReport(
-        held=frozenset(place.index for place in (*group.members, *membership.retired))
-        - membership.copy.indexes,
+        held=(members | retired) - membership.copy.indexes,
         next_index=membership.next_index,
         draining=membership.draining,
         sick=membership.sick,
@@ -205,8 +190,7 @@ def build_node_report(group: Group) -> NodeReport:
         missing=0 if ending else max(0, lacking),
         wanted=0 if ending else max(0, lacking + _wanted_spares(group)),
         shunned=frozenset(membership.shunned),
-        gone=membership.lost
-        | ({place.index for place in membership.retired} - membership.copy.indexes),
+        gone=membership.lost | (retired - membership.copy.indexes),
         vacate=membership.vacate,
         refusal=membership.refusal,
         unwanted=membership.unwanted,
@@ -214,18 +198,16 @@ def build_node_report(group: Group) -> NodeReport:
         copy_holder=membership.copy.granted,
         copy_bytes=membership.copy.wanted_bytes,
         failed_holders=frozenset(membership.copy.failed),
-        last_state_on=membership.copy.holder.node_id
-        if membership.copy.holder and membership.needs_copy
-        else None,
+        last_state_on=holder.node_id if holder and membership.needs_copy else None,
     )
 
 
 def list_allowed_sizes(group: Group) -> list[int]:
     """Return the numbers of nodes with which the job can train, largest first."""
     resources = group.spec.resources
-    fewest = (
-        (resources.min_nodes or resources.nodes) if group.membership.elastic else resources.nodes
-    )
+    fewest = resources.nodes
+    if group.membership.elastic and resources.min_nodes:
+        fewest = resources.min_nodes
     return [
         size
         for size in range(resources.nodes, fewest - 1, -1)
@@ -234,7 +216,7 @@ def list_allowed_sizes(group: Group) -> list[int]:
 
 
 def _count_missing_nodes(group: Group) -> int:
-    """Return how many nodes a full lineup lacks, counting spares.
+    """Return how many nodes the job lacks for its full size, counting spares.
 
     Negative: spares are left over.
     """
@@ -253,29 +235,30 @@ def _wanted_spares(group: Group) -> int:
         membership.unwanted in group.spec.positions
         and membership.unwanted not in membership.lost | membership.draining
     )
-    return max(group.spec.resources.spare_nodes, int(needs_successor))
+    return max(group.spec.resources.spare_nodes, 1 if needs_successor else 0)
 
 
 def _find_idle_spares(group: Group) -> frozenset[int]:
     """Return the newest spares, as many as are left over."""
-    return frozenset(
-        spare.place.index
-        for spare in group.membership.spares[::-1][: max(0, -_count_missing_nodes(group))]
-    )
+    surplus = max(0, -_count_missing_nodes(group))
+    newest_first = group.membership.spares[::-1]
+    return frozenset(spare.place.index for spare in newest_first[:surplus])
 
 
 def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
     """Return the nodes that should train now. None: wait, because the current ones cannot train.
 
-    A full lineup is used at once. A smaller one must wait for ``timeouts.shrink_s`` and for spares
+    The full size is used at once. A smaller one must wait for ``timeouts.shrink_s`` and for spares
     that are warming up, because each change restarts all ranks. Draining nodes stay as long as the
     job cannot do without them.
     """
-    membership, current, allowed = group.membership, group.spec.nodes, list_allowed_sizes(group)
+    membership = group.membership
+    current = group.spec.nodes
+    allowed = list_allowed_sizes(group)
     present = [place for place in current if place.index not in membership.lost]
     blamed = group.recovery.incident.blamed_node if group.recovery else None
     draining = [place for place in present if place.index in membership.draining]
-    # The last ones go first.
+    # Nodes at the end of the list are given up first.
     draining.sort(key=lambda place: (place.index in membership.sick, place.node_id == blamed))
     ready = [spare.place for spare in membership.spares if spare.warming_since is None]
     staying = [place for place in present if place.index not in membership.draining]
@@ -294,14 +277,15 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
             return current
     without_draining = [size for size in allowed if size <= len(healthy)]
     with_draining = [size for size in reversed(allowed) if size <= len(healthy) + len(draining)]
-    size = next(iter(without_draining + with_draining), None)
-    return None if size is None else _arrange(current, (healthy + draining)[:size])
+    sizes = without_draining or with_draining
+    if not sizes:
+        return None
+    candidates = healthy + draining
+    return _arrange(current, candidates[: sizes[0]])
 
 
 def _arrange(current: ActiveNodes, chosen: list[NodePlace]) -> ActiveNodes:
-    """Put newcomers in the places of the nodes that go, so that the others keep their ranks and
-    snapshots.
-    """
+    """Put newcomers where nodes leave, so that the others keep their ranks and snapshots."""
     old = set(current)
     new = set(chosen)
     newcomers = (place for place in chosen if place not in old)

@@ -33,13 +33,11 @@ FILES_LOST = (
 
 @dataclass(frozen=True)
 class NodeLoss:
-    """``ranks_ended``: no rank can run there any more; ``shunned``: the node looks healthy to the
-    server, but the job cannot use it.
-    """
+    """Why a node counts as lost, and what follows from that."""
 
     evidence: str
-    ranks_ended: bool
-    shunned: bool = False
+    ranks_ended: bool  # no rank can run there any more
+    shunned: bool = False  # the node looks healthy to the server, but the job cannot use it
 
 
 @dataclass(frozen=True)
@@ -54,12 +52,14 @@ class LinkFailure:
 def list_link_failures(seen: GroupObservation, now: float) -> list[LinkFailure]:
     """Return the broken links that responding agents report."""
     links = [
-        (a, link)
-        for a in seen.agents
-        if a.status and a.status.broken_links and _is_responsive(a, seen, now)
-        for link in a.status.broken_links
+        (agent, link)
+        for agent in seen.agents
+        if agent.status and agent.status.broken_links and _is_responsive(agent, seen, now)
+        for link in agent.status.broken_links
     ]
-    peers = {a.status.inbox: a for a in seen.agents if a.status} if links else {}
+    if not links:
+        return []
+    peers = {agent.status.inbox: agent for agent in seen.agents if agent.status}
     return [
         LinkFailure(witness, peers[link.to], link) for witness, link in links if link.to in peers
     ]
@@ -69,34 +69,34 @@ def find_lost_nodes(group: Group, seen: GroupObservation, now: float) -> dict[in
     """Return the lost nodes among those that train, by index."""
     broken = list_link_failures(seen, now)
     by_peer: dict[int, list[LinkFailure]] = {}
-    for one in broken:
-        by_peer.setdefault(one.peer.index, []).append(one)
-    found = {}
+    for failure in broken:
+        by_peer.setdefault(failure.peer.index, []).append(failure)
+    losses = {}
     for agent in seen.agents:
-        to_it = by_peer.get(agent.index, [])
+        incoming = by_peer.get(agent.index, [])
         if agent.node_lost:
-            is_over = _is_over(group, agent, to_it, now) or _has_holder_seen_end(
-                group, seen, agent, now
-            )
-            found[agent.index] = NodeLoss(f"node {_name(group, agent)} left the cluster", is_over)
-        elif to_it and not agent.died and not _is_responsive(agent, seen, now):
+            is_over = _is_over(group, agent, incoming, now)
+            is_over = is_over or _has_holder_seen_end(group, seen, agent, now)
+            losses[agent.index] = NodeLoss(f"node {_name(group, agent)} left the cluster", is_over)
+        elif incoming and not agent.died and not _is_responsive(agent, seen, now):
             evidence = (
                 f"node {_name(group, agent)} is cut off from its coordinator and from node "
-                f"{_name(group, to_it[0].witness)}"
+                f"{_name(group, incoming[0].witness)}"
             )
-            found[agent.index] = NodeLoss(evidence, _is_over(group, agent, to_it, now))
-    split = [b for b in broken if b.link.silent_s >= SPLIT_S and _is_responsive(b.peer, seen, now)]
-    if split and not found:
+            losses[agent.index] = NodeLoss(evidence, _is_over(group, agent, incoming, now))
+    lasting = [failure for failure in broken if failure.link.silent_s >= SPLIT_S]
+    split = [failure for failure in lasting if _is_responsive(failure.peer, seen, now)]
+    if split and not losses:
         # Choose the node with the most broken links. On a tie, choose the older one: the newer one
         # may have replaced the wrong end.
-        counts = Counter(b.peer.index for b in split)
-        worst = min(split, key=lambda b: (-counts[b.peer.index], b.peer.index))
-        found[worst.peer.index] = NodeLoss(
+        counts = Counter(failure.peer.index for failure in split)
+        worst = min(split, key=lambda failure: (-counts[failure.peer.index], failure.peer.index))
+        losses[worst.peer.index] = NodeLoss(
             describe_broken_link(group, worst.witness, worst.link),
-            _is_over(group, worst.peer, [], now),
+            _is_over(group, worst.peer, broken=[], now=now),
             shunned=True,
         )
-    return found
+    return losses
 
 
 def describe_broken_link(group: Group, witness: AgentObservation, link: BrokenLink) -> str:
@@ -109,6 +109,7 @@ def describe_broken_link(group: Group, witness: AgentObservation, link: BrokenLi
 
 
 def _is_over(group: Group, agent: AgentObservation, broken: list[LinkFailure], now: float) -> bool:
+    """Return whether the agent's ranks have certainly ended. ``broken``: the links to its node."""
     status = agent.status
     if agent.ranks_ended_by is not None and now >= agent.ranks_ended_by:
         return True
@@ -118,7 +119,8 @@ def _is_over(group: Group, agent: AgentObservation, broken: list[LinkFailure], n
         return True
     # Otherwise, a late order could still start its ranks.
     launched = status.generation == group.generation.number
-    return launched and any(b.link.silent_s >= status.network_s + FENCE_MARGIN_S for b in broken)
+    limit_s = status.network_s + FENCE_MARGIN_S
+    return launched and any(failure.link.silent_s >= limit_s for failure in broken)
 
 
 def _has_holder_seen_end(
@@ -130,23 +132,18 @@ def _has_holder_seen_end(
     """
     for holder in seen.others:
         end = holder.status.copy.sender_end if holder.status else None
-        if (
-            end
-            and holder.heard_at
-            and agent.heard_at
-            and end.incarnation == group.incarnations.get(agent.index)
-        ):
-            return agent.heard_at <= holder.heard_at - end.age_s <= now - FENCE_MARGIN_S
+        if not (end and holder.heard_at and agent.heard_at):
+            continue
+        if end.incarnation == group.incarnations.get(agent.index):
+            ended_at = holder.heard_at - end.age_s
+            return agent.heard_at <= ended_at <= now - FENCE_MARGIN_S
     return False
 
 
 def _is_responsive(agent: AgentObservation, seen: GroupObservation, now: float) -> bool:
-    limit_s = heartbeat_s(len(seen.agents)) + UNHEARD_S
-    return (
-        not (agent.died or agent.node_lost)
-        and agent.heard_at is not None
-        and now - agent.heard_at < limit_s
-    )
+    if agent.died or agent.node_lost or agent.heard_at is None:
+        return False
+    return now - agent.heard_at < heartbeat_s(len(seen.agents)) + UNHEARD_S
 
 
 def _name(group: Group, agent: AgentObservation) -> str:

@@ -1,4 +1,4 @@
-"""PURE: divides a lineup into the groups within which parity protects the ranks' own state.
+"""PURE: divides the active nodes into groups within which parity protects the ranks' own state.
 
 A group of k nodes survives the loss of one, and needs 2 + 2 / (k - 1) times a node's state in
 shared memory.
@@ -6,6 +6,7 @@ shared memory.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from keepstep.protocol.peer_address import PeerAddress
@@ -17,14 +18,14 @@ SIZE = 4  # a larger group needs less memory, but is more likely to lose two nod
 
 
 def form_parity_groups(racks: Sequence[str], names: Sequence[str] = ()) -> list[list[int]]:
-    """Return the positions in the lineup of each group's nodes.
+    """Return the positions of each group's nodes among the active ones.
 
     ``racks``, ``names``: of each node, or "". We deal the nodes out rack by rack, so two nodes of a
     rack meet only if it has more nodes than there are groups. Two nodes of a machine meet only if
     it has more than half of all nodes.
     """
     # Five nodes would leave a group of two.
-    count = 1 if len(racks) == SIZE + 1 else -(-len(racks) // SIZE)
+    count = 1 if len(racks) == SIZE + 1 else math.ceil(len(racks) / SIZE)
     machines = group_by_machine(names or [""] * len(racks))
     if not is_concentrated(names):
         count = max([count, *map(len, machines)])
@@ -39,21 +40,22 @@ def form_parity_groups(racks: Sequence[str], names: Sequence[str] = ()) -> list[
 def covered_members(
     spec: GroupSpec, ports: Sequence[PeerAddress]
 ) -> list[tuple[ParityMember, ...]]:
-    """Return for each node of the lineup the others of its group.
+    """Return for each active node the others of its group.
 
     It covers stripe 0 of the first, stripe 1 of the second, and so on.
 
-    ``ports``: those of the lineup.
+    ``ports``: those of the active nodes.
     """
     covered: list[tuple[ParityMember, ...]] = [()] * len(spec.nodes)
     ranks = range(spec.world_size)
-    each = spec.resources.processes_per_node
-    for group in form_parity_groups(
-        [place.rack for place in spec.nodes], [place.name for place in spec.nodes]
-    ):
-        members = [
-            ParityMember(ports[at], tuple(ranks[at * each : (at + 1) * each])) for at in group
-        ]
-        for turn, at in enumerate(group):
-            covered[at] = (*members[turn + 1 :], *members[:turn])
+    per_node = spec.resources.processes_per_node
+    racks = [place.rack for place in spec.nodes]
+    names = [place.name for place in spec.nodes]
+    for group in form_parity_groups(racks, names):
+        members = []
+        for position in group:
+            first = position * per_node
+            members.append(ParityMember(ports[position], tuple(ranks[first : first + per_node])))
+        for turn, position in enumerate(group):
+            covered[position] = (*members[turn + 1 :], *members[:turn])
     return covered
