@@ -12,6 +12,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Literal, NamedTuple, Protocol
 
 from keepstep.protocol.protection import ProtectionLevel
@@ -96,24 +97,32 @@ def _disk_advice(spec: GroupSpec) -> str:
 TABLE: dict[FailureClass, RestartBudget] = {
     FailureClass.USER: RestartBudget(
         FailureClass.USER,
-        lambda s: 1 if s.max_user_errors == "auto" else s.max_user_errors,
-        2,
-        True,
+        lambda limits: 1 if limits.max_user_errors == "auto" else limits.max_user_errors,
+        same=2,
+        without_steps=True,
     ),
     FailureClass.OUT_OF_MEMORY: RestartBudget(
-        FailureClass.OUT_OF_MEMORY, lambda s: OUT_OF_MEMORY_BUDGET, 2, True, _memory_advice
+        FailureClass.OUT_OF_MEMORY,
+        lambda limits: OUT_OF_MEMORY_BUDGET,
+        same=2,
+        without_steps=True,
+        remedy=_memory_advice,
     ),
     FailureClass.DISK_FULL: RestartBudget(
-        FailureClass.DISK_FULL, lambda s: DISK_FULL_BUDGET, 2, True, _disk_advice
+        FailureClass.DISK_FULL,
+        lambda limits: DISK_FULL_BUDGET,
+        same=2,
+        without_steps=True,
+        remedy=_disk_advice,
     ),
     FailureClass.INFRASTRUCTURE: RestartBudget(
-        FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=6
+        FailureClass.INFRASTRUCTURE, lambda limits: limits.max_infrastructure, same=6
     ),
     FailureClass.UNKNOWN: RestartBudget(
-        FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=3
+        FailureClass.INFRASTRUCTURE, lambda limits: limits.max_infrastructure, same=3
     ),
     # Only a forged report has such a failure.
-    FailureClass.INTERNAL: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: 0, same=1),
+    FailureClass.INTERNAL: RestartBudget(FailureClass.INFRASTRUCTURE, lambda limits: 0, same=1),
 }
 
 
@@ -128,15 +137,14 @@ def charge_failure(
         return group, RestartRefusal(FINAL_REASONS[verdict.cause], "")
     restart = group.spec.restart
     failure, pause_s = _assess_failure(group, now, verdict)
-    failures = trim_failures(
-        (*(f for f in group.history.failures if now - f.at <= restart.window_s), failure), restart
-    )
-    repeats = (
-        _count_same(failures) if group.progress.reports_steps else _count_quick(failures, verdict)
-    )
-    charged = group.with_history(
-        failures=failures, not_before=now + max(pause_s, backoff_s(repeats))
-    )
+    recent = [earlier for earlier in group.history.failures if now - earlier.at <= restart.window_s]
+    failures = trim_failures((*recent, failure), restart)
+    if group.progress.reports_steps:
+        repeats = _count_same(failures)
+    else:
+        repeats = _count_quick(failures, verdict)
+    delay_s = max(pause_s, backoff_s(repeats))
+    charged = group.with_history(failures=failures, not_before=now + delay_s)
     if verdict.kind == FailureClass.USER and restart.max_user_errors == "auto":
         return charged, _judge_user_error(group, verdict)
     if verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):
@@ -144,21 +152,20 @@ def charge_failure(
     crashing = _blame_script(charged, verdict)
     if crashing is not None:
         return charged, crashing
-    stop = _check_budget(charged, verdict)
-    return charged, stop._replace(outcome=Outcome.LOST) if stop else None
+    refusal = _check_budget(charged, verdict)
+    if refusal is None:
+        return charged, None
+    return charged, refusal._replace(outcome=Outcome.LOST)
 
 
 def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[Failure, int]:
-    """Return its record, and the seconds that a second try should wait."""
+    """Return the failure's record, and the seconds that a second try should wait."""
     failure = Failure(
         now,
         verdict.kind,
         verdict.cause.value,
         shorten_signature(verdict.signature),
         group.progress.reached_step,
-    )
-    failure = replace(
-        failure,
         is_drill=verdict.drill is not None,
         is_excused=verdict.from_outside or _may_be_outage(group, verdict),
     )
@@ -167,14 +174,15 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
     if is_crash(failure) and not is_sigstop:
         return request_rerun(group, failure, blamed), 0
     is_error = verdict.kind == FailureClass.USER and verdict.cause in ERRORS
-    lacks_room = (
+    lacks_capacity = (
         verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill
     )
-    if not (is_error or lacks_room) or blamed is None or blamed.serves:
+    if not (is_error or lacks_capacity) or blamed is None or blamed.serves:
         return failure, 0
     # Other ranks may be ahead.
     step = blamed.step or (group.progress.reached_step if blamed.has_stepped_down else None)
-    return replace(failure, rerun_step=step), choose_pause(group, blamed, now) if is_error else 0
+    pause_s = choose_pause(group, blamed, now) if is_error else 0
+    return replace(failure, rerun_step=step), pause_s
 
 
 def count_spent(
@@ -182,19 +190,15 @@ def count_spent(
 ) -> int:
     """Count the failures that weigh on a budget of a job that has reached ``step``."""
     counts_all = payer == FailureClass.USER and limits.max_user_errors != "auto"
-    return sum(
-        TABLE[f.kind].paid_by == payer
-        for f in (failures if counts_all else _since_progress(failures, step))
-    )
+    counted = failures if counts_all else _since_progress(failures, step)
+    return sum(1 for failure in counted if TABLE[failure.kind].paid_by == payer)
 
 
 def trim_failures(failures: Sequence[Failure], limits: RestartLimits) -> tuple[Failure, ...]:
-    """Keep the newest failures of each budget, so that a flood of one class does not refill
-    another.
-    """
+    """Keep the newest failures of each budget, so that a flood of one class refills no other."""
     counts = Counter[FailureClass]()
     kept = []
-    stalled = len(_since_progress(failures, None))
+    stalled = len(_since_progress(failures, step=None))
     for age, failure in enumerate(reversed(failures)):
         payer = TABLE[failure.kind].paid_by
         counts[payer] += 1
@@ -209,7 +213,7 @@ def _since_progress(failures: Sequence[Failure], step: int | None) -> Sequence[F
 
     A script that starts over gains nothing below that.
     """
-    steps = [*(f.step or 0 for f in failures), step or 0]
+    steps = [*(failure.step or 0 for failure in failures), step or 0]
     return failures[steps.index(max(steps)) :]
 
 
@@ -224,19 +228,21 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
     if verdict.cause not in ERRORS or step <= first_step:
         return RestartRefusal(reason, "")
     errors = [
-        f for f in group.history.failures if f.kind == FailureClass.USER and f.cause in ERRORS
+        failure
+        for failure in group.history.failures
+        if failure.kind == FailureClass.USER and failure.cause in ERRORS
     ]
-    here = [f for f in errors if (f.step or 0) >= step]
-    if len(here) > 1:
+    at_this_step = [failure for failure in errors if (failure.step or 0) >= step]
+    if len(at_this_step) > 1:
         return RestartRefusal(
             reason,
             f"a third try got no further; `keepstep incidents {group.spec.job_id}` has the first "
             "error",
         )
-    if here and not _is_other_exception(verdict, here[0]):
+    if at_this_step and not _is_other_exception(verdict, at_this_step[0]):
         return RestartRefusal(reason, "a second try got no further")
     # No start lives long enough to leave an older state to go back to.
-    if {step - 2, step - 1} <= {f.step for f in errors}:
+    if {step - 2, step - 1} <= {failure.step for failure in errors}:
         return RestartRefusal(reason, "the script fails after each step")
     return None if _would_resume(group) else RestartRefusal(reason, "")
 
@@ -257,12 +263,12 @@ def _would_resume(group: Group) -> bool:
 
 
 def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
-    price = TABLE[verdict.kind]
+    rule = TABLE[verdict.kind]
     spec = group.spec
     spent = count_spent(
-        group.history.failures, price.paid_by, spec.restart, group.progress.reached_step
+        group.history.failures, rule.paid_by, spec.restart, group.progress.reached_step
     )
-    budget = price.budget(spec.restart)
+    budget = rule.budget(spec.restart)
     same = _count_same(group.history.failures)
     if spent > budget and verdict.kind == FailureClass.USER:
         return RestartRefusal(
@@ -272,23 +278,21 @@ def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     if spent > budget:
         return RestartRefusal(
             Reason.BUDGET_SPENT,
-            f"the budget of {budget} restarts without a new step is spent{price.remedy(spec)}",
+            f"the budget of {budget} restarts without a new step is spent{rule.remedy(spec)}",
         )
-    if same >= price.same and _knows_progress(group, verdict):
+    if same >= rule.same and _knows_progress(group, verdict):
         return RestartRefusal(
             Reason.NO_PROGRESS,
             f"the same failure occurred {same} times in a row without a new "
-            f"step{price.remedy(spec)}",
+            f"step{rule.remedy(spec)}",
         )
     return None
 
 
 def _knows_progress(group: Group, verdict: FailureVerdict) -> bool:
-    return (
-        group.expects_steps
-        or TABLE[verdict.kind].without_steps
-        or (verdict.cause == FailureCause.HANG and group.progress.counted_step != 0)
-    )
+    if group.expects_steps or TABLE[verdict.kind].without_steps:
+        return True
+    return verdict.cause == FailureCause.HANG and group.progress.counted_step != 0
 
 
 def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
@@ -298,7 +302,11 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     """
     if verdict.cause not in CRASHES or group.history.failures[-1].is_excused:
         return None
-    failures = tuple(f for f in group.history.failures if not (f.is_drill or f.is_excused))
+    failures = tuple(
+        failure
+        for failure in group.history.failures
+        if not (failure.is_drill or failure.is_excused)
+    )
     same = _count_same(failures)
     if _knows_progress(group, verdict) and same > TABLE[verdict.kind].same:
         return RestartRefusal(
@@ -306,10 +314,9 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
             f"the same failure occurred {same} times in a row without a new step, "
             "also in a new attempt",
         )
-    similar = sum(
-        (f.kind, f.cause) == (verdict.kind, verdict.cause)
-        for f in _since_progress(failures, group.progress.reached_step)
-    )
+    recent = _since_progress(failures, group.progress.reached_step)
+    kinds = [(failure.kind, failure.cause) for failure in recent]
+    similar = kinds.count((verdict.kind, verdict.cause))
     if similar > max(CRASH_BUDGET, group.spec.restart.max_infrastructure) + 1:
         return RestartRefusal(
             Reason.NO_PROGRESS, f"such a failure occurred {similar} times without a new step"
@@ -323,17 +330,13 @@ def _may_be_outage(group: Group, verdict: FailureVerdict) -> bool:
     An outage does that on every node.
     """
     blamed = group.report_of(verdict.rank)
-    return (
-        group.progress.reached_step is not None
-        and blamed is not None
-        and (is_secondary_failure(blamed) or blamed.os_state == WAITS_FOR_DISK)
-    )
+    if group.progress.reached_step is None or blamed is None:
+        return False
+    return is_secondary_failure(blamed) or blamed.os_state == WAITS_FOR_DISK
 
 
 def backoff_s(same: int) -> float:
-    """Return the delay of the next start in seconds, after ``same`` equal failures in a row without
-    a new step.
-    """
+    """Return the next start's delay after ``same`` equal failures in a row without a new step."""
     return 0.0 if same < 2 else min(BACK_OFF_S * 2.0 ** min(same - 2, 20), BACK_OFF_LONGEST_S)
 
 
@@ -348,7 +351,7 @@ def _count_quick(failures: tuple[Failure, ...], newest: FailureVerdict) -> int:
     quick = 1
     if newest.from_outside:
         return quick
-    for earlier, later in zip(failures[-2::-1], failures[:0:-1], strict=False):
+    for later, earlier in pairwise(reversed(failures)):
         if earlier.signature != later.signature or later.at - earlier.at > QUICK_S:
             break
         quick += 1
@@ -359,8 +362,8 @@ def _count_same(failures: tuple[Failure, ...]) -> int:
     """Count the newest failures with the same signature and step."""
     newest = failures[-1]
     same = 0
-    for f in reversed(failures):
-        if f.signature != newest.signature or f.step != newest.step:
+    for failure in reversed(failures):
+        if failure.signature != newest.signature or failure.step != newest.step:
             break
         same += 1
     return same

@@ -1,5 +1,4 @@
-"""PURE: watches for hangs: collects stacks from silent ranks, reports long pauses, and returns a
-verdict on hangs.
+"""PURE: collects stacks from silent ranks, reports long pauses, and returns a verdict on hangs.
 
 A silent group is restarted only with proof that no step can come, or after the job's time limit.
 """
@@ -42,10 +41,10 @@ KEPT_PAUSES = 50
 
 @dataclass(frozen=True)
 class HangCheck:
-    """``verdict``: why the group hangs; None if it may continue."""
+    """The result of checking a group for a hang."""
 
     group: Group
-    verdict: FailureVerdict | None = None
+    verdict: FailureVerdict | None = None  # why the group hangs; None if it may continue
     actions: tuple[TakeStacks, ...] = ()
     look_again_at: float | None = None
     all_ranks: bool = True  # False: restarting the blamed rank may be enough
@@ -58,9 +57,9 @@ def check_hang(
     silent = measure_silence(group, seen, ranks, now)
     if silent is None:
         return HangCheck(group.with_generation(stacks_asked_at=None))
-    look_after = (
-        min(silent.limit, stack_check_delay_s(group, ranks)) if silent.steps else silent.limit
-    )
+    look_after = silent.limit
+    if silent.steps:
+        look_after = min(look_after, stack_check_delay_s(group, ranks))
     if silent.age <= look_after:
         return HangCheck(
             group.with_generation(stacks_asked_at=None),
@@ -76,23 +75,17 @@ def check_hang(
             actions=(TakeStacks(asked_at),),
             look_again_at=max(asked_at + STACKS_S, now + REPEAT_S),
         )
-    if stacks is not None and (
-        frozen := _list_frozen_ranks(list_needed_serving_ranks(group, ranks), stacks)
-    ):
-        return HangCheck(
-            group, judge_hang(frozen, stacks, silent, certain=True), all_ranks=silent.over
-        )
-    is_seen_from_outside = group.progress.counted_step is not None or any(
-        r.has_stepped_down or r.has_left_trainer for r in ranks
-    )
-    is_seen_from_outside |= is_unattached(group, ranks)
-    certain = stacks is not None and is_hang_proven(
-        group.spec, ranks, stacks, _has_hung_before(group) or is_seen_from_outside
-    )
+    certain = False
+    if stacks is not None:
+        frozen = _list_frozen_ranks(list_needed_serving_ranks(group, ranks), stacks)
+        if frozen:
+            verdict = judge_hang(frozen, stacks, silent, certain=True)
+            return HangCheck(group, verdict, all_ranks=silent.over)
+        is_cautious = _has_hung_before(group) or _is_seen_from_outside(group, ranks)
+        certain = is_hang_proven(group.spec, ranks, stacks, again=is_cautious)
     if silent.over or certain:
-        return HangCheck(
-            group, judge_hang(ranks, stacks or _received_stacks(seen, asked_at), silent, certain)
-        )
+        stacks = stacks or _received_stacks(seen, asked_at)
+        return HangCheck(group, judge_hang(ranks, stacks, silent, certain))
     next_at = asked_at + min(SELDOM_S, max(AGAIN_S, silent.age / 2))
     if stacks is None or now >= next_at:
         return _request_stacks(group, now)
@@ -100,6 +93,12 @@ def check_hang(
         _report_pause(group, ranks, stacks, silent, now),
         look_again_at=min(next_at, silent.over_at + 0.05),
     )
+
+
+def _is_seen_from_outside(group: Group, ranks: tuple[RankReport, ...]) -> bool:
+    if group.progress.counted_step is not None or is_unattached(group, ranks):
+        return True
+    return any(rank.has_stepped_down or rank.has_left_trainer for rank in ranks)
 
 
 def _list_frozen_ranks(
@@ -110,17 +109,17 @@ def _list_frozen_ranks(
     Nothing else proves their hang, because waiting is their job.
     """
     return [
-        r
-        for r in serving
-        if classify_activity(r, stacks.get(r.rank), on_gpus=False) is RankActivity.STOPPED
+        rank
+        for rank in serving
+        if classify_activity(rank, stacks.get(rank.rank), on_gpus=False) is RankActivity.STOPPED
     ]
 
 
 def _has_hung_before(group: Group) -> bool:
     """Return whether the job has hung before and made no new step since."""
     return any(
-        f.cause == FailureCause.HANG and f.step == group.progress.best_step
-        for f in group.history.failures
+        failure.cause == FailureCause.HANG and failure.step == group.progress.best_step
+        for failure in group.history.failures
     )
 
 
@@ -134,16 +133,17 @@ def _request_stacks(group: Group, now: float) -> HangCheck:
 
 def _all_stacks(seen: GroupObservation, asked_at: float) -> dict[int, RankStacks] | None:
     """Return the stacks by rank, or None until every agent has answered."""
-    known = [a.status for a in seen.agents if a.status is not None]
-    return None if any(s.stacks_of != asked_at for s in known) else _received_stacks(seen, asked_at)
+    if any(agent.status and agent.status.stacks_of != asked_at for agent in seen.agents):
+        return None
+    return _received_stacks(seen, asked_at)
 
 
 def _received_stacks(seen: GroupObservation, asked_at: float) -> dict[int, RankStacks]:
     return {
-        s.rank: s
-        for a in seen.agents
-        if a.status is not None and a.status.stacks_of == asked_at
-        for s in a.status.stacks
+        stacks.rank: stacks
+        for agent in seen.agents
+        if agent.status is not None and agent.status.stacks_of == asked_at
+        for stacks in agent.status.stacks
     }
 
 
@@ -154,14 +154,12 @@ def _report_pause(
     silent: GroupSilence,
     now: float,
 ) -> Group:
-    """Record an event for a long pause, once per attempt and place: evaluations and similar work
-    repeat.
-    """
+    """Report a long pause once per attempt and place, because work such as evaluation repeats."""
     rank, place, text = describe_pause(ranks, stacks, silent)
-    is_loading = is_unattached(group, ranks) and not any(r.step or r.updates for r in ranks)
+    has_stepped = any(report.step or report.updates for report in ranks)
+    is_loading = is_unattached(group, ranks) and not has_stepped
     shortest_s = group.spec.timeouts.start_s if is_loading else MIN_PAUSE_S
     if silent.age < shortest_s or place in group.log.pauses:
         return group
-    return group.with_log(pauses=(*group.log.pauses, place)[-KEPT_PAUSES:]).with_event(
-        now, EventReason.LONG_PAUSE, text, rank
-    )
+    group = group.with_log(pauses=(*group.log.pauses, place)[-KEPT_PAUSES:])
+    return group.with_event(now, EventReason.LONG_PAUSE, text, rank)

@@ -2,9 +2,9 @@
 
 See ``Group.depends_on_holder``.
 
-    no node comes in time, the holder must give way, or the replacement cannot fetch -> SAVING
-        |-> a new attempt starts from storage
-        `-> the holder cannot write: back to a replacement
+The group goes to SAVING if no node comes in time, the holder must give way, or the replacement
+cannot fetch. A new attempt then starts from storage. If the holder cannot write, the group goes
+back to a replacement.
 
 The copy is saved before the group has an outcome, because only then can the job still get a node.
 """
@@ -25,7 +25,7 @@ from workers.policy.shutdown import lose_group
 GRANT_S = 4.0  # for the server to grant a replacement
 # Between tries, while the replacement cannot fetch the copy and the holder cannot save it.
 REFETCH_S = 30.0
-# Then the job gives up the copy; writes to storage that is away do not count.
+# After this many, the job gives up the copy. Writes to storage that is away do not count.
 MOST_FAILED_WRITES = 6
 
 
@@ -45,13 +45,14 @@ def save_copy(group: Group, seen: GroupObservation, now: float) -> Transition:
     if not has_running_task(seen):
         if group.membership.lost and _prefers_new_node(group, now):
             return group.go(CoordinatorState.REPLACING, now)
-        if not group.membership.lost and (problem := _find_transient_problem(group)):
+        problem = _find_transient_problem(group)
+        if problem and not group.membership.lost:
             return _fetch_again(group, now, problem)
-        if group.checkpointing.last_problem is not None and _find_transient_problem(group):
+        if problem and group.checkpointing.last_problem is not None:
             return _write_again(group, now)
-    last = save_final_checkpoint(group, seen, now)
-    if isinstance(last, tuple):
-        return GroupDecision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
+    saving = save_final_checkpoint(group, seen, now)
+    if isinstance(saving, tuple):
+        return GroupDecision(group, saving, "WritingFinalCheckpoint", now + REPEAT_S)
     lost = lose_group(group, now, Reason.NODE_LOST, _explain_end(group, now)).group
     return replace(lost, since=group.since)  # its time to save does not start over
 
@@ -67,9 +68,8 @@ def _find_transient_problem(group: Group) -> str | None:
     """Return why the holder cannot save its copy, unless it has failed too often."""
     if group.checkpointing.last_tries >= MOST_FAILED_WRITES:
         return None
-    return group.checkpointing.last_problem or (
-        group.storage_wait.problem if group.storage_wait else None
-    )
+    storage_problem = group.storage_wait.problem if group.storage_wait else None
+    return group.checkpointing.last_problem or storage_problem
 
 
 def _fetch_again(group: Group, now: float, problem: str) -> GroupDecision:
@@ -77,9 +77,8 @@ def _fetch_again(group: Group, now: float, problem: str) -> GroupDecision:
         "the holder cannot save the copy either, so the replacement will try to get it again: "
         f"{problem}"
     )
-    group = group.with_event(now, EventReason.STATE_UNUSABLE, text).go(
-        CoordinatorState.STOPPING, now
-    )
+    group = group.with_event(now, EventReason.STATE_UNUSABLE, text)
+    group = group.go(CoordinatorState.STOPPING, now)
     checkpointing = replace(group.checkpointing, last_problem=None)
     group = replace(group, checkpointing=checkpointing, storage_wait=None)
     group = group.with_history(not_before=now + REFETCH_S)

@@ -1,25 +1,23 @@
 """PURE: changes the nodes of a running group: replaces lost and draining ones, shrinks and grows.
 
-``lineup`` chooses the nodes.
+``active_nodes`` chooses the nodes.
 
     a node is lost ---------------------------------> REPLACING -> STOPPING -> LOCATING -> LAUNCHING
-    a better lineup is ready -> ranks pause -> STOPPING --^
+    better nodes are ready -> ranks pause -> STOPPING ----^
 
-The lineup changes only while no rank can run on any of its nodes, including the lost ones.
+The active nodes change only while no rank can run on any of them, including the lost ones.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
-from itertools import takewhile
 
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import EventReason, Reason
-from workers.contract.agent_messages import AgentStatus
 from workers.contract.group_spec import grace_period
 from workers.contract.health import RECORDED_MARK
-from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
+from workers.contract.messages import FailureClass, FollowUp, Incident, NodePlace, RankReport
 from workers.policy.checkpoints.checkpointing import has_running_task
 from workers.policy.checkpoints.schedule import choose_future_step, find_common_pin
 from workers.policy.diagnosis.incidents import amend_incident, new_incident, put_incident
@@ -30,12 +28,12 @@ from workers.policy.membership.active_nodes import (
     list_allowed_sizes,
     shun_node,
 )
-from workers.policy.membership.lost_nodes import FILES_LOST, find_lost_nodes
+from workers.policy.membership.lost_nodes import FILES_LOST, NodeLoss, find_lost_nodes
 from workers.policy.model.actions import CoordinatorAction, PauseRanks, StopRanks, TerminateRanks
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
 from workers.policy.model.group_state import PlannedMove, RecoveryProgress
-from workers.policy.model.observation import GroupObservation
+from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.preemption import (
     end_undersized_group,
     has_started_small,
@@ -68,73 +66,51 @@ BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
 
 
 def handle_lost_nodes(group: Group, seen: GroupObservation, now: float) -> Transition:
-    """Handle lost nodes between two generations: replace them, or end the attempt if it has nothing
-    worth keeping.
-    """
+    """Replace lost nodes between generations, or end an attempt that has nothing worth keeping."""
     index = min(group.membership.lost)
     verdict = lost_node_verdict(group, seen, index, now)
     evidence = find_lost_nodes(group, seen, now)[index].evidence
     if group.recovery is not None and _follows_from_loss(group, verdict):
-        facts = {
-            "cause": verdict.cause.value,
-            "kind": verdict.kind,
-            "evidence": evidence,
-            "hint": "",
-            "action": FollowUp.REPLACE,
-        }
         group = amend_incident(
             group,
-            **facts,
+            cause=verdict.cause.value,
+            kind=verdict.kind,
+            evidence=evidence,
+            hint="",
+            action=FollowUp.REPLACE,
             at=min(verdict.at, group.recovery.incident.at),
             blamed_node=verdict.node,
             blamed_rank=None,
         )
-    if (
-        group.first
-        or len(group.membership.lost) == len(group.members)
-        or _has_lost_all_snapshots(group)
-    ):
-        return lose_with_incident(
-            group,
-            now,
-            verdict,
-            verdict.node,
-            Reason.NODE_LOST,
-            f"{evidence}, so the job needs other nodes",
-        )
+    has_lost_all_nodes = len(group.membership.lost) == len(group.members)
+    if group.first or has_lost_all_nodes or _has_lost_all_snapshots(group):
+        text = f"{evidence}, so the job needs other nodes"
+        return lose_with_incident(group, now, verdict, verdict.node, Reason.NODE_LOST, text)
     if group.recovery is None:
         return handle_failure(group, now, verdict)
     if must_save_copy(group, now):
         return _stop_waiting(
             group, now, f"{evidence}, and the node with the copy of its state cannot keep that"
         )
-    return replace_nodes(
-        group
-        if group.stage is CoordinatorState.REPLACING
-        else group.go(CoordinatorState.REPLACING, now),
-        seen,
-        now,
-    )
+    if group.stage is not CoordinatorState.REPLACING:
+        group = group.go(CoordinatorState.REPLACING, now)
+    return replace_nodes(group, seen, now)
 
 
 def _stop_waiting(group: Group, now: float, why: str) -> Transition:
-    return (
-        group.go(CoordinatorState.SAVING, now)
-        if group.depends_on_holder
-        else lose_group(group, now, Reason.NODE_LOST, why)
-    )
+    if group.depends_on_holder:
+        return group.go(CoordinatorState.SAVING, now)
+    return lose_group(group, now, Reason.NODE_LOST, why)
 
 
 def _has_lost_all_snapshots(group: Group) -> bool:
-    """Several nodes rarely die together, so they will probably return.
+    """Return whether a job on several nodes has lost all that have its snapshots.
 
-    A new attempt then finds their snapshots, and spares have none.
+    Several nodes rarely die together, so they will probably return. A new attempt then finds their
+    snapshots, and spares have none.
     """
-    return (
-        group.may_hold_state
-        and not group.membership.leaving
-        and len(group.membership.lost) == len(group.spec.nodes) > 1
-    )
+    has_lost_all = len(group.membership.lost) == len(group.spec.nodes) > 1
+    return has_lost_all and group.may_hold_state and not group.membership.leaving
 
 
 def _follows_from_loss(group: Group, verdict: FailureVerdict) -> bool:
@@ -150,9 +126,9 @@ def _follows_from_loss(group: Group, verdict: FailureVerdict) -> bool:
 
 def needs_node_change(group: Group, now: float) -> bool:
     """Return whether stopped ranks should not simply restart on the same nodes."""
-    return not group.first and (
-        choose_active_nodes(group, now) != group.spec.nodes or _failed_on_sick_node(group, now)
-    )
+    if group.first:
+        return False
+    return choose_active_nodes(group, now) != group.spec.nodes or _failed_on_sick_node(group, now)
 
 
 def _failed_on_sick_node(group: Group, now: float) -> bool:
@@ -162,78 +138,44 @@ def _failed_on_sick_node(group: Group, now: float) -> bool:
     """
     if group.recovery is None or now - group.recovery.decided_at > group.spec.timeouts.replace_s:
         return False
-    return any(
-        p.index in group.membership.sick and p.node_id == group.recovery.incident.blamed_node
-        for p in group.spec.nodes
-    )
+    sick = (place for place in group.spec.nodes if place.index in group.membership.sick)
+    return any(place.node_id == group.recovery.incident.blamed_node for place in sick)
 
 
 def replace_nodes(group: Group, seen: GroupObservation, now: float) -> Transition:
-    """Wait until no rank runs and enough nodes are ready, then change the lineup."""
+    """Wait until no rank runs and enough nodes are ready, then change the active nodes."""
     lost = find_lost_nodes(group, seen, now)
     if not lost and not needs_node_change(group, now):  # the node is back
         if group.recovery is not None and not group.membership.is_untried:
             group = amend_incident(group, action=FollowUp.RESTART)
         return group.go(CoordinatorState.STOPPING, now)
-    running = [
-        a
-        for a in seen.agents
-        if not (lost[a.index].ranks_ended if a.index in lost else _has_stopped(group, a.status))
-    ]
+    running = [agent for agent in seen.agents if not _has_stopped(group, agent, lost)]
     waited_s = now - group.since
     limit_s = group.spec.timeouts.replace_s
     if running and waited_s > max(limit_s, STOP_LIMIT_S):
-        return lose_group(
-            group,
-            now,
-            Reason.NODE_LOST,
-            "these nodes did not confirm the end of their ranks: "
-            f"{format_node_names(group, running)}",
-        )
+        names = format_node_names(group, running)
+        text = f"these nodes did not confirm the end of their ranks: {names}"
+        return lose_group(group, now, Reason.NODE_LOST, text)
     if running:
         return GroupDecision(
             group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S
         )
     if _needs_lost_nodes(group, seen):
         return _await_lost_nodes(group, seen, now)
-    changed = next(
-        (a.status.problem for a in seen.others if a.status and a.status.input_changed), None
-    )
-    if changed:
-        evidence = f"the replacement node cannot prepare the job: {changed}"
-        return handle_unready_nodes(
-            group,
-            seen,
-            now,
-            FailureVerdict(
-                FailureClass.USER,
-                FailureCause.CANNOT_PREPARE,
-                None,
-                evidence,
-                "cannot_prepare",
-                now,
-            ),
-        )
-    lineup = choose_active_nodes(group, now)
-    if lineup is not None and lineup != group.spec.nodes:
+    verdict = _judge_changed_input(seen, now)
+    if verdict is not None:
+        return handle_unready_nodes(group, seen, now, verdict)
+    chosen = choose_active_nodes(group, now)
+    if chosen is not None and chosen != group.spec.nodes:
         for place in group.spec.nodes:
-            group = (
-                shun_node(group, place, now)
-                if place.index in lost and lost[place.index].shunned
-                else group
-            )
-        # Not handled at once: the observation still shows the old lineup.
-        return GroupDecision(
-            _activate_nodes(group, lineup, now).go(CoordinatorState.STOPPING, now),
-            (),
-            "LineupChanged",
-            now,
-        )
-    enough_coming = (
-        len(group.spec.nodes) - len(lost) + len(group.membership.spares)
-        >= list_allowed_sizes(group)[-1]
-    )
-    if lineup is None and waited_s > limit_s and not enough_coming:
+            if place.index in lost and lost[place.index].shunned:
+                group = shun_node(group, place, now)
+        group = _activate_nodes(group, chosen, now).go(CoordinatorState.STOPPING, now)
+        # Not handled at once: the observation still shows the old nodes.
+        return GroupDecision(group, (), "LineupChanged", now)
+    expected_size = len(group.spec.nodes) - len(lost) + len(group.membership.spares)
+    enough_coming = expected_size >= list_allowed_sizes(group)[-1]
+    if chosen is None and waited_s > limit_s and not enough_coming:
         text = (
             f"no replacement was free within timeouts.replace_s = {limit_s:g} s, "
             "so the job frees its other nodes"
@@ -242,28 +184,37 @@ def replace_nodes(group: Group, seen: GroupObservation, now: float) -> Transitio
     return GroupDecision(group, (), "WaitingForReplacement", now + REPEAT_S)
 
 
+def _judge_changed_input(seen: GroupObservation, now: float) -> FailureVerdict | None:
+    """Return a verdict if a new node has found that an input of the job has changed."""
+    changed = [agent.status for agent in seen.others if agent.status and agent.status.input_changed]
+    if not changed or not changed[0].problem:
+        return None
+    evidence = f"the replacement node cannot prepare the job: {changed[0].problem}"
+    return FailureVerdict(
+        FailureClass.USER,
+        FailureCause.CANNOT_PREPARE,
+        rank=None,
+        evidence=evidence,
+        signature="cannot_prepare",
+        at=now,
+    )
+
+
 def _needs_lost_nodes(group: Group, seen: GroupObservation) -> bool:
-    """Return whether the network may have cut off several nodes, without which the job would go
-    back to a checkpoint.
-    """
+    """Return whether the network may have cut off several nodes that the newest state needs."""
     membership = group.membership
-    if (
-        len(membership.lost) < 2
-        or membership.lost <= membership.draining
-        or membership.is_untried
-        or not group.may_hold_state
-    ):
+    if len(membership.lost) < 2 or membership.lost <= membership.draining:
+        return False
+    if membership.is_untried or not group.may_hold_state:
         return False
     others = tuple(agent for agent in seen.agents if agent.index not in membership.lost)
     statuses = [agent.status for agent in others if agent.status]
     newest = max((held.step for status in statuses for held in status.holdings), default=0)
     unsaved = newest - (group.checkpoint_step or group.spec.committed_step)
     is_cut = any(status.broken_links for status in statuses)
-    return (
-        is_cut
-        and unsaved > FEW_STEPS
-        and find_state_in_memory(group, replace(seen, agents=others)) is None
-    )
+    if not is_cut or unsaved <= FEW_STEPS:
+        return False
+    return find_state_in_memory(group, replace(seen, agents=others)) is None
 
 
 def _await_lost_nodes(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
@@ -272,9 +223,8 @@ def _await_lost_nodes(group: Group, seen: GroupObservation, now: float) -> Group
     The others return with a new id, and only a new attempt finds their snapshots.
     """
     lost = [agent for agent in seen.agents if agent.index in group.membership.lost]
-    if not all(agent.node_lost for agent in lost) and now - group.since < min(
-        CUT_OFF_S, group.spec.timeouts.replace_s
-    ):
+    limit_s = min(CUT_OFF_S, group.spec.timeouts.replace_s)
+    if not all(agent.node_lost for agent in lost) and now - group.since < limit_s:
         return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
     text = (
         "the newest state is incomplete without these nodes, so a new attempt waits for them: "
@@ -283,25 +233,28 @@ def _await_lost_nodes(group: Group, seen: GroupObservation, now: float) -> Group
     return lose_group(group, now, Reason.NODE_LOST, text)
 
 
-def _has_stopped(group: Group, status: AgentStatus | None) -> bool:
+def _has_stopped(group: Group, agent: AgentObservation, lost: dict[int, NodeLoss]) -> bool:
+    if agent.index in lost:
+        return lost[agent.index].ranks_ended
+    status = agent.status
     return status is not None and status.stopped and status.fenced >= group.generation.number
 
 
-def _activate_nodes(group: Group, lineup: ActiveNodes, now: float) -> Group:
+def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
     membership = group.membership
     before = group.spec.nodes
-    staying = set(before) & set(lineup)
+    staying = set(before) & set(chosen)
     out = [place for place in before if place not in staying]
-    new = [place for place in lineup if place not in staying]
+    new = [place for place in chosen if place not in staying]
     changes = "; ".join(
         f"{what}: {_names(places)}" for what, places in (("out", out), ("in", new)) if places
     )
-    if len(lineup) == len(before):
+    if len(chosen) == len(before):
         action = FollowUp.REPLACE
         text = changes
     else:
         action = FollowUp.RESIZE
-        text = f"from {len(before)} to {len(lineup)} nodes; {changes}"
+        text = f"from {len(before)} to {len(chosen)} nodes; {changes}"
     if group.recovery is not None:
         incident = group.recovery.incident
         # The monitor may be slower than a rank's crash.
@@ -312,17 +265,12 @@ def _activate_nodes(group: Group, lineup: ActiveNodes, now: float) -> Group:
             action_reason=text,
             hint="; ".join(filter(None, (incident.hint, *faults))),
         )
-    if (
-        membership.lost
-        and group.may_hold_state
-        and "://" in group.spec.storage_url.removeprefix("file://")
-    ):
+    uses_object_store = "://" in group.spec.storage_url.removeprefix("file://")
+    if membership.lost and group.may_hold_state and uses_object_store:
         group = group.with_event(now, EventReason.WORK_SKIPPED, FILES_LOST)
-    with_state = (
-        []
-        if group.depends_on_holder
-        else [place for place in out if place.index not in membership.lost]
-    )
+    with_state = []
+    if not group.depends_on_holder:
+        with_state = [place for place in out if place.index not in membership.lost]
     group = group.with_membership(
         spares=tuple(spare for spare in membership.spares if spare.place not in new),
         leaving=(*membership.leaving, *with_state),
@@ -332,7 +280,7 @@ def _activate_nodes(group: Group, lineup: ActiveNodes, now: float) -> Group:
     )
     checkpointing = group.checkpointing.without_last_tries()  # of a copy holder that could not save
     group = replace(
-        group, spec=replace(group.spec, nodes=lineup), unfetched=(), checkpointing=checkpointing
+        group, spec=replace(group.spec, nodes=chosen), unfetched=(), checkpointing=checkpointing
     )
     return group.with_event(now, EventReason.NODES_CHANGED, text)
 
@@ -365,11 +313,8 @@ def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> Gr
     again.
     """
     size = len(group.spec.nodes)
-    if (
-        verdict.kind in BY_THE_CODE
-        and (blamed := group.report_of(verdict.rank))
-        and _seems_sick(group, blamed.place)
-    ):
+    blamed = group.report_of(verdict.rank)
+    if verdict.kind in BY_THE_CODE and blamed and _seems_sick(group, blamed.place):
         drill = verdict.drill or _find_drill(group, [blamed.place])
         verdict = replace(
             verdict,
@@ -393,11 +338,8 @@ def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> Gr
             rank=None,
             evidence=evidence,
         )
-    if (
-        verdict.cause == FailureCause.HARDWARE
-        and (blamed := group.report_of(verdict.rank))
-        and _stays_broken(group, blamed.place, now)
-    ):
+    is_hardware = verdict.cause == FailureCause.HARDWARE
+    if is_hardware and blamed and _stays_broken(group, blamed.place, now):
         text = (
             f"node {blamed.place.label} keeps failing, so the job needs other nodes: "
             f"{verdict.evidence}"
@@ -413,37 +355,34 @@ def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
 
     A monitor misses some faults, and a check moves no job.
     """
-    newest = [(i.cause, i.blamed_node) for i in group.history.incidents[-1:]]
-    if place.index in group.membership.draining or newest != [
-        (FailureCause.HARDWARE, place.node_id)
-    ]:
+    if place.index in group.membership.draining or not group.history.incidents:
         return False
-    step = (
-        group.progress.best_step
-        if group.progress.reports_steps
-        else group.progress.counted_step or None
-    )
-    before = list(
-        takewhile(
-            lambda failure: (failure.cause, failure.step) == (FailureCause.HARDWARE, step),
-            reversed(group.history.failures),
-        )
-    )
-    return bool(before) and (
-        now - before[-1].at >= MONITOR_S
-        or len(before) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same
-    )
+    if not _blames_hardware(group.history.incidents[-1], place):
+        return False
+    repeats = []  # newest first
+    for failure in reversed(group.history.failures):
+        if failure.cause != FailureCause.HARDWARE or failure.step != group.progress.reached_step:
+            break
+        repeats.append(failure)
+    if not repeats:
+        return False
+    is_last_try = len(repeats) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same
+    return now - repeats[-1].at >= MONITOR_S or is_last_try
 
 
 def _seems_sick(group: Group, place: NodePlace) -> bool:
-    """Ranks restart on a broken GPU before the node's monitor reports it, and then fail with all
+    """Return whether the node is sick, or the open incident blames its hardware.
+
+    Ranks restart on a broken GPU before the node's monitor reports it, and then fail with all
     kinds of errors.
     """
-    incident = group.recovery.incident if group.recovery else None
-    return place.index in group.membership.sick or (
-        incident is not None
-        and (incident.cause, incident.blamed_node) == (FailureCause.HARDWARE, place.node_id)
-    )
+    if place.index in group.membership.sick:
+        return True
+    return group.recovery is not None and _blames_hardware(group.recovery.incident, place)
+
+
+def _blames_hardware(incident: Incident, place: NodePlace) -> bool:
+    return incident.cause == FailureCause.HARDWARE and incident.blamed_node == place.node_id
 
 
 # planned moves
@@ -452,36 +391,35 @@ def _seems_sick(group: Group, place: NodePlace) -> bool:
 def begin_move(
     group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> tuple[Group, tuple[CoordinatorAction, ...]]:
-    """Ask training ranks to pause for a better lineup, or to vacate.
+    """Ask training ranks to pause for better nodes, or to vacate.
 
     Ranks without snapshots get SIGTERM, so that they can save.
     """
     if group.generation.move is None:
-        group = refuse_early(group, seen, now) if group.membership.should_vacate else group
-        lineup = () if group.membership.should_vacate else _find_better_nodes(group, seen, now)
-        if lineup is None or has_running_task(seen) or any(r.ended_at for r in ranks):
+        if group.membership.should_vacate:
+            group = refuse_early(group, seen, now)
+        chosen = () if group.membership.should_vacate else _find_better_nodes(group, seen, now)
+        if chosen is None or has_running_task(seen) or any(rank.ended_at for rank in ranks):
             return group, ()
         step = choose_future_step(ranks) if _can_pause(ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
-        why = (
-            "a node is being drained"
-            if group.membership.short_since is not None
-            else "more nodes are ready"
-        )
-        why = (
-            why
-            if group.membership.vacate is None or group.membership.refusal
-            else group.membership.vacate.why
-        )
-        move = PlannedMove(now, step, save=0 < len(lineup) < len(group.spec.nodes))
-        group = group.with_generation(move=move).with_event(
-            now, EventReason.NODES_CHANGING, f"{why}, so {how}"
-        )
+        text = f"{_explain_move(group)}, so {how}"
+        move = PlannedMove(now, step, save=0 < len(chosen) < len(group.spec.nodes))
+        group = group.with_generation(move=move).with_event(now, EventReason.NODES_CHANGING, text)
     generation = group.generation
     assert generation.move is not None
     if generation.move.step is None:
         return group, (TerminateRanks(generation.number),)
     return group, (PauseRanks(generation.number, generation.move.step),)
+
+
+def _explain_move(group: Group) -> str:
+    membership = group.membership
+    if membership.vacate is not None and not membership.refusal:
+        return membership.vacate.why
+    if membership.short_since is not None:
+        return "a node is being drained"
+    return "more nodes are ready"
 
 
 def _can_pause(ranks: Iterable[RankReport]) -> bool:
@@ -490,20 +428,19 @@ def _can_pause(ranks: Iterable[RankReport]) -> bool:
 
 
 def _find_better_nodes(group: Group, seen: GroupObservation, now: float) -> ActiveNodes | None:
-    """Return a lineup that is worth a restart.
+    """Return active nodes that are worth a restart.
 
     Growing is not, if ranks may lack the memory for a snapshot.
     """
-    if group.membership.short_since is None and (
-        not group.membership.spares or lacks_snapshot_memory(seen)
-    ):
+    is_optional = group.membership.short_since is None
+    if is_optional and (not group.membership.spares or lacks_snapshot_memory(seen)):
         return None
-    lineup = choose_active_nodes(group, now)
-    is_trial = group.membership.short_since is None and len(lineup or ()) == len(group.spec.nodes)
-    # It would lose work, so it waits for the next failure.
+    chosen = choose_active_nodes(group, now)
+    is_trial = is_optional and len(chosen or ()) == len(group.spec.nodes)
+    # Such a trial would lose work, so it waits for the next failure.
     if is_trial and (group.log.doubts or not _can_pause(group.ranks)):
         return None
-    return None if lineup == group.spec.nodes else lineup
+    return None if chosen == group.spec.nodes else chosen
 
 
 def finish_move(
@@ -515,29 +452,23 @@ def finish_move(
     """
     # None with paused ranks if the previous coordinator died before it saved its decision.
     move = group.generation.move
+    stopped_at = now
     if move is not None and move.step is None:
-        if any(r.ended_at is None for r in ranks) and now < move.at + grace_period(
-            group.spec.timeouts.grace_s, ranks
-        ):
+        stopped_at = move.at
+        is_running = any(rank.ended_at is None for rank in ranks)
+        if is_running and now < move.at + grace_period(group.spec.timeouts.grace_s, ranks):
             return GroupDecision(
                 group, (TerminateRanks(group.generation.number),), "GraceRunning", now + REPEAT_S
             )
     elif not _have_paused(ranks, now):
         return None
-    elif (
-        move is not None
-        and move.save
-        and (
-            has_running_task(seen)
-            or find_common_pin([a.status for a in seen.agents if a.status], len(ranks))[0]
-        )
-    ):
-        return GroupDecision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
+    elif move is not None and move.save:
+        statuses = [agent.status for agent in seen.agents if agent.status]
+        if has_running_task(seen) or find_common_pin(statuses, len(ranks))[0]:
+            return GroupDecision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
     if group.membership.should_vacate or is_at_rung(group):
         return group.stop_training(CoordinatorState.SAVING, now)
-    group = _blame_sick_nodes(
-        group, move.at if move is not None and move.step is None else now, now
-    )
+    group = _blame_sick_nodes(group, stopped_at, now)
     return group.stop_training(CoordinatorState.STOPPING, now)
 
 
@@ -546,30 +477,29 @@ def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
 
     It costs no restart budget, because no rank has failed.
     """
-    lineup = choose_active_nodes(group, now) or ()
+    chosen = choose_active_nodes(group, now) or ()
     sick = [
         place
         for place in group.spec.nodes
-        if place.index in group.membership.sick and place not in lineup
+        if place.index in group.membership.sick and place not in chosen
     ]
     if not sick:
         return group
     verdict = FailureVerdict(
         FailureClass.INFRASTRUCTURE,
         FailureCause.SICK_NODE,
-        None,
-        "; ".join(_faults(group, sick)),
-        "sick_node",
-        stopped_at,
+        rank=None,
+        evidence="; ".join(_faults(group, sick)),
+        signature="sick_node",
+        at=stopped_at,
     )
     incident = replace(
         new_incident(group, verdict, sick[0].node_id, stopped_at),
         action=FollowUp.REPLACE,
         drill=_find_drill(group, sick),
     )
-    return replace(
-        put_incident(group, incident), recovery=RecoveryProgress(incident, stopped_at)
-    ).with_event(now, EventReason.FAILURE, incident.message)
+    group = replace(put_incident(group, incident), recovery=RecoveryProgress(incident, stopped_at))
+    return group.with_event(now, EventReason.FAILURE, incident.message)
 
 
 def _have_paused(ranks: tuple[RankReport, ...], now: float) -> bool:
@@ -577,9 +507,11 @@ def _have_paused(ranks: tuple[RankReport, ...], now: float) -> bool:
 
     We wait for one that is still working on the step, for example in an evaluation.
     """
-    paused = [r.step or 0 for r in ranks if r.phase is RankPhase.PAUSED]
-    others = (r for r in ranks if r.phase is not RankPhase.PAUSED)
-    first = min(paused, default=None)
-    return first is not None and all(
-        (r.step or 0) >= first and now - (r.step_at or now) > PAUSE_S for r in others
+    paused = [rank.step or 0 for rank in ranks if rank.phase is RankPhase.PAUSED]
+    others = (rank for rank in ranks if rank.phase is not RankPhase.PAUSED)
+    if not paused:
+        return False
+    first = min(paused)
+    return all(
+        (rank.step or 0) >= first and now - (rank.step_at or now) > PAUSE_S for rank in others
     )

@@ -26,9 +26,7 @@ HEAD = "the cluster's head is shutting down"
 def follow_shutdowns(
     group: Group, seen: GroupObservation, now: float
 ) -> tuple[Group, GroupObservation]:
-    """Return the group, and the observation with a grant that also leaves the nodes that
-    shut down.
-    """
+    """Return the group, and the observation with a grant that also leaves nodes that shut down."""
     if not seen.shutdowns:
         return group, seen
     membership = group.membership
@@ -39,29 +37,26 @@ def follow_shutdowns(
         unwanted=membership.unwanted,
     )
     grant = seen.grant or replace(last, copy_holder=membership.copy.granted)
-    stopping = {
-        place.index for place in group.members if place.node_id in seen.shutdowns
-    } - membership.copy.indexes
+    stopping = {place.index for place in group.members if place.node_id in seen.shutdowns}
+    stopping -= membership.copy.indexes
     grant = replace(grant, draining=grant.draining | stopping)
     if _find_pressing(group, seen):
         grant = replace(grant, vacate=_choose_vacate(group, seen, grant, now))
-        if (
-            membership.refusal
-            and group.stage is CoordinatorState.TRAINING
-            and not membership.lost
-            and now - group.since > RETRY_S
-        ):
+        is_training = group.stage is CoordinatorState.TRAINING and not membership.lost
+        if membership.refusal and is_training and now - group.since > RETRY_S:
             group = group.with_membership(refusal="")
     return group, replace(seen, grant=grant)
 
 
 def _find_pressing(group: Group, seen: GroupObservation) -> list[NodeShutdown]:
-    """Return the shutdowns of the head and of the lineup."""
-    lineup = {place.node_id for place in group.spec.nodes} if seen.shutdowns else ()
+    """Return the shutdowns of the head and of the active nodes."""
+    if not seen.shutdowns:
+        return []
+    active_ids = {place.node_id for place in group.spec.nodes}
     return [
         shutdown
         for node_id, shutdown in seen.shutdowns.items()
-        if shutdown.is_head or node_id in lineup
+        if shutdown.is_head or node_id in active_ids
     ]
 
 
@@ -81,11 +76,8 @@ def _choose_vacate(group: Group, seen: GroupObservation, grant: Grant, now: floa
         return Vacate(why, whole=True, urgent=True)
     if all(now - shutdown.since < GRANT_S for shutdown in pressing):
         return grant.vacate
-    usable = (
-        {*group.spec.active_indexes, *(spare.place.index for spare in group.membership.spares)}
-        - grant.draining
-        - group.membership.lost
-    )
+    spares = {spare.place.index for spare in group.membership.spares}
+    usable = {*group.spec.active_indexes, *spares} - grant.draining - group.membership.lost
     return Vacate(why, whole=len(usable) < list_allowed_sizes(group)[-1], urgent=True)
 
 
@@ -94,19 +86,16 @@ def _awaits_inherited_state(group: Group, seen: GroupObservation) -> bool:
 
     The group can save these only after it has launched from them.
     """
-    if (
-        group.spec.inherits is None
-        or group.generation.number >= group.spec.first_generation
-        or group.membership.lost
-    ):
+    has_launched = group.generation.number >= group.spec.first_generation
+    if group.spec.inherits is None or has_launched or group.membership.lost:
         return False
     return has_inherited(group, seen) or any(agent.status is None for agent in seen.agents)
 
 
 def _saving_s(group: Group) -> float:
-    return MARGIN_S + 2 * max(
-        (checkpoint.write_seconds for checkpoint in group.stored.checkpoints[-1:]), default=0.0
-    )
+    checkpoints = group.stored.checkpoints
+    write_s = checkpoints[-1].write_seconds if checkpoints else 0.0
+    return MARGIN_S + 2 * write_s
 
 
 def _move_by(group: Group, shutdown: NodeShutdown) -> float:
@@ -119,30 +108,25 @@ def _move_by(group: Group, shutdown: NodeShutdown) -> float:
 
 
 def must_save_now(group: Group, seen: GroupObservation, now: float) -> bool:
-    """Return whether to stop the ranks without waiting for a pause: they have not begun to train,
-    or their step takes too long.
+    """Return whether to stop the ranks without waiting for a pause.
+
+    We don't wait if they have not begun to train, or if their step takes too long.
     """
     pressing = _find_pressing(group, seen)
-    if (
-        not pressing
-        or not group.membership.should_vacate
-        or group.stage is not CoordinatorState.TRAINING
-        or is_awaiting_state(group, seen)
-    ):
+    if not pressing or not group.membership.should_vacate:
+        return False
+    if group.stage is not CoordinatorState.TRAINING or is_awaiting_state(group, seen):
         return False
     ranks = list_rank_reports(group, seen)
     if any(rank.ended_at is not None for rank in ranks):
         return False
     if not any(rank.restored_at for rank in ranks):
-        return not (
-            group.generation.training
-            or group.membership.is_untried
-            or has_own_progress(group, seen)
-        )
+        if group.generation.training or group.membership.is_untried:
+            return False
+        return not has_own_progress(group, seen)
     has_snapshots = all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
-    return has_snapshots and any(
-        now >= (shutdown.since + shutdown.deadline) / 2 for shutdown in pressing
-    )
+    is_half_over = any(now >= (shutdown.since + shutdown.deadline) / 2 for shutdown in pressing)
+    return has_snapshots and is_half_over
 
 
 def has_own_progress(group: Group, seen: GroupObservation) -> bool:
@@ -150,10 +134,8 @@ def has_own_progress(group: Group, seen: GroupObservation) -> bool:
 
     They need SIGTERM even if those steps are repeated.
     """
-    if (
-        not (_find_pressing(group, seen) and group.membership.should_vacate)
-        or group.membership.is_untried
-    ):
+    membership = group.membership
+    if not _find_pressing(group, seen) or not membership.should_vacate or membership.is_untried:
         return False
     return any(
         rank.step_at and (rank.has_stepped_down or not rank.restored_at)
@@ -162,22 +144,15 @@ def has_own_progress(group: Group, seen: GroupObservation) -> bool:
 
 
 def would_strand_files(group: Group, seen: GroupObservation) -> bool:
-    """Return whether a node that shuts down has files of the script that an object store has not
-    accepted yet.
-    """
+    """Return whether a node that shuts down still retries an upload of the script's files."""
     retrying = (agent for agent in seen.agents if agent.status and agent.status.retries_files)
     return any(group.place(agent.index).node_id in seen.shutdowns for agent in retrying)
 
 
 def have_all_ranks_ended(group: Group, seen: GroupObservation) -> bool:
-    """Return whether the group has ended, and every node has confirmed that it runs no rank and
-    will start none.
-    """
-    if (
-        group.stage is not CoordinatorState.ENDED
-        or group.result.is_outdated
-        or group.result.outcome is None
-    ):
+    """Return whether the group has ended, and all nodes confirm that no rank runs or will start."""
+    result = group.result
+    if group.stage is not CoordinatorState.ENDED or result.is_outdated or result.outcome is None:
         return False
     if group.generation.number < group.spec.first_generation:
         return group.membership.should_vacate

@@ -1,5 +1,7 @@
-"""PURE: handles a failure: charges its budget, records an incident that says what follows, then
-restarts the ranks or ends the group.
+"""PURE: handles a failure.
+
+We charge its budget, record an incident that says what follows, then restart the ranks or end the
+group.
 """
 
 from __future__ import annotations
@@ -27,8 +29,9 @@ LAUNCH_S = 180.0  # generous, because a busy machine forks slowly
 
 def judge_launcher_crash(group: Group, seen: GroupObservation, now: float) -> FailureVerdict | None:
     """Return a verdict if KeepStep's own code has crashed in a launcher or a rendezvous store."""
-    for status in (agent.status for agent in seen.agents if agent.status):
-        if status.error is not None and status.error.is_internal:
+    for agent in seen.agents:
+        status = agent.status
+        if status and status.error is not None and status.error.is_internal:
             evidence = (
                 f"node {group.place(status.index).label} cannot run the command, "
                 f"because {status.problem}; {OUR_BUG}"
@@ -36,11 +39,11 @@ def judge_launcher_crash(group: Group, seen: GroupObservation, now: float) -> Fa
             return FailureVerdict(
                 FailureClass.INTERNAL,
                 FailureCause.INTERNAL_ERROR,
-                None,
-                evidence,
-                "internal_error",
-                now,
-                status.error.traceback,
+                rank=None,
+                evidence=evidence,
+                signature="internal_error",
+                at=now,
+                excerpt=status.error.traceback,
             )
     return None
 
@@ -48,44 +51,43 @@ def judge_launcher_crash(group: Group, seen: GroupObservation, now: float) -> Fa
 def judge_start_problem(group: Group, seen: GroupObservation, now: float) -> FailureVerdict | None:
     """Return why a node cannot get ready.
 
-    The user is to blame for errors in the code, and if several nodes all fail. Otherwise other
-    nodes may work.
+    The user is to blame for errors in the code, and if several nodes all fail with code that has
+    never started before. Otherwise other nodes may work.
     """
-    problems = [(a.index, a.status) for a in seen.agents if a.status and a.status.problem]
+    problems = [
+        (agent.index, agent.status)
+        for agent in seen.agents
+        if agent.status and agent.status.problem
+    ]
     if not problems:
         return None
-    index, status = next(
-        ((i, s) for i, s in problems if s.problem_kind == FailureClass.USER), problems[0]
-    )
-    everywhere = 1 < len(problems) == len(seen.agents) and all(
-        s.problem_kind == FailureClass.UNKNOWN for _, s in problems
-    )
-    # Else the same code has started before.
-    everywhere = everywhere and group.first and group.spec.first_generation == 0
-    wrong_storage = group.storage_is_untried and all(
-        a.status and a.status.storage_refused for a in seen.agents
-    )
-    kind = (
-        FailureClass.USER
-        if status.problem_kind == FailureClass.USER or everywhere or wrong_storage
-        else FailureClass.INFRASTRUCTURE
-    )
-    # The first cause gives the node no strike, or an outage of a package index would cordon healthy
-    # nodes.
-    cause, what = (
-        (FailureCause.CANNOT_PREPARE, "prepare the job")
-        if status.preparing
-        else (FailureCause.CANNOT_START, "start the command")
-    )
+    kinds = [status.problem_kind for _, status in problems]
+    has_user_error = FailureClass.USER in kinds
+    index, status = problems[kinds.index(FailureClass.USER) if has_user_error else 0]
+    fails_everywhere = len(problems) > 1 and kinds.count(FailureClass.UNKNOWN) == len(seen.agents)
+    has_never_started = group.first and group.spec.first_generation == 0
+    all_refused = all(agent.status and agent.status.storage_refused for agent in seen.agents)
+    wrong_storage = group.storage_is_untried and all_refused
+    if has_user_error or (fails_everywhere and has_never_started) or wrong_storage:
+        kind = FailureClass.USER
+    else:
+        kind = FailureClass.INFRASTRUCTURE
+    if status.preparing:
+        # This gives the node no strike, or an outage of a package index would cordon healthy nodes.
+        cause = FailureCause.CANNOT_PREPARE
+        what = "prepare the job"
+    else:
+        cause = FailureCause.CANNOT_START
+        what = "start the command"
     evidence = f"node {group.place(index).label} cannot {what}: {status.problem}"
     return FailureVerdict(
         kind,
         cause,
-        None,
-        evidence,
-        f"{cause} {status.problem}",
-        now,
-        status.error.traceback if status.error else "",
+        rank=None,
+        evidence=evidence,
+        signature=f"{cause} {status.problem}",
+        at=now,
+        excerpt=status.error.traceback if status.error else "",
     )
 
 
@@ -96,17 +98,17 @@ def start_timeout_verdict(group: Group, now: float) -> FailureVerdict:
     return FailureVerdict(
         FailureClass.INFRASTRUCTURE,
         FailureCause.START_TIMEOUT,
-        None,
-        evidence,
-        "start_timeout",
-        now,
+        rank=None,
+        evidence=evidence,
+        signature="start_timeout",
+        at=now,
     )
 
 
 def list_unready_agents(seen: GroupObservation) -> list[AgentObservation]:
     """Return the agents that report a problem. If none does, return all that are not ready."""
-    problems = [a for a in seen.agents if a.status and a.status.problem]
-    return problems or [a for a in seen.agents if not (a.status and a.status.ready)]
+    problems = [agent for agent in seen.agents if agent.status and agent.status.problem]
+    return problems or [agent for agent in seen.agents if not (agent.status and agent.status.ready)]
 
 
 def launch_timeout_verdict(now: float) -> FailureVerdict:
@@ -114,32 +116,31 @@ def launch_timeout_verdict(now: float) -> FailureVerdict:
     return FailureVerdict(
         FailureClass.INFRASTRUCTURE,
         FailureCause.LAUNCH_TIMEOUT,
-        None,
-        evidence,
-        "launch_timeout",
-        now,
+        rank=None,
+        evidence=evidence,
+        signature="launch_timeout",
+        at=now,
     )
 
 
 def find_node_failure(group: Group, seen: GroupObservation, now: float) -> FailureVerdict | None:
-    """Return a verdict if a node is lost, an agent is gone or has restarted since this generation
-    began, or a link broke.
+    """Return a verdict if this generation has lost a node, an agent or a link.
+
+    An agent that has restarted counts as lost.
     """
     if group.membership.lost:
         return lost_node_verdict(group, seen, min(group.membership.lost), now)
     restarted = [
-        a
-        for a in seen.agents
-        if a.status and a.status.incarnation != group.incarnations.get(a.index)
+        agent
+        for agent in seen.agents
+        if agent.status and agent.status.incarnation != group.incarnations.get(agent.index)
     ]
     away = list_lost_agents(seen, now) or restarted
     if away:
         return _agent_verdict(group, away[0], now)
-    return (
-        _network_verdict(group, seen, now)
-        if group.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING)
-        else None
-    )
+    if group.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING):
+        return _network_verdict(group, seen, now)
+    return None
 
 
 def format_node_names(group: Group, agents: Iterable[AgentObservation]) -> str:
@@ -149,22 +150,27 @@ def format_node_names(group: Group, agents: Iterable[AgentObservation]) -> str:
 def lost_node_verdict(
     group: Group, seen: GroupObservation, index: int, now: float
 ) -> FailureVerdict:
-    agent = next(a for a in seen.agents if a.index == index)
+    agent = next(agent for agent in seen.agents if agent.index == index)
     loss = find_lost_nodes(group, seen, now)[index]
     evidence = loss.evidence + _describe_activity(group)
     if loss.shunned:  # either end of the link may be at fault
         return FailureVerdict(
-            FailureClass.INFRASTRUCTURE, FailureCause.NETWORK, None, evidence, "network", now
+            FailureClass.INFRASTRUCTURE,
+            FailureCause.NETWORK,
+            rank=None,
+            evidence=evidence,
+            signature="network",
+            at=now,
         )
     # Calls to a dead node fail only seconds later.
     at = min(agent.heard_at or agent.missing_since or now, now)
     return FailureVerdict(
         FailureClass.INFRASTRUCTURE,
         FailureCause.NODE_LOST,
-        None,
-        evidence,
-        f"node_lost {index}",
-        at,
+        rank=None,
+        evidence=evidence,
+        signature=f"node_lost {index}",
+        at=at,
         node=group.place(index).node_id,
     )
 
@@ -172,27 +178,22 @@ def lost_node_verdict(
 def _agent_verdict(group: Group, agent: AgentObservation, now: float) -> FailureVerdict:
     node = group.place(agent.index).node_id
     at = min(agent.missing_since or now, now)
-    evidence = (
-        f"the agent on node {group.place(agent.index).label} was "
-        f"lost{_describe_activity(group) or ', and its ranks with it'}"
-    )
+    detail = _describe_activity(group) or ", and its ranks with it"
+    evidence = f"the agent on node {group.place(agent.index).label} was lost{detail}"
     if agent.killed_for_memory:
         evidence += (
             ". Ray killed it because the node was low on memory. "
             "Start Ray with RAY_memory_monitor_refresh_ms=0 on all nodes"
         )
-    drill = (
-        "agent"
-        if any(r.drill == "agent" for r in (agent.status.ranks if agent.status else ()))
-        else None
-    )
+    ranks = agent.status.ranks if agent.status else ()
+    drill = "agent" if any(rank.drill == "agent" for rank in ranks) else None
     return FailureVerdict(
         FailureClass.INFRASTRUCTURE,
         FailureCause.AGENT_LOST,
-        None,
-        evidence,
-        f"agent_lost {agent.index}",
-        at,
+        rank=None,
+        evidence=evidence,
+        signature=f"agent_lost {agent.index}",
+        at=at,
         drill=drill,
         node=node,
     )
@@ -200,11 +201,10 @@ def _agent_verdict(group: Group, agent: AgentObservation, now: float) -> Failure
 
 def _network_verdict(group: Group, seen: GroupObservation, now: float) -> FailureVerdict | None:
     for agent in seen.agents:
-        if (
-            agent.status
-            and agent.status.generation == group.generation.number
-            and (link := agent.status.severed) is not None
-        ):
+        if agent.status is None or agent.status.generation != group.generation.number:
+            continue
+        link = agent.status.severed
+        if link is not None:
             evidence = (
                 f"{describe_broken_link(group, agent, link)}, so it ended its ranks after "
                 f"{link.silent_s:.1f} s"
@@ -213,10 +213,10 @@ def _network_verdict(group: Group, seen: GroupObservation, now: float) -> Failur
             return FailureVerdict(
                 FailureClass.INFRASTRUCTURE,
                 FailureCause.NETWORK,
-                None,
-                evidence,
-                "network",
-                now - link.silent_s,
+                rank=None,
+                evidence=evidence,
+                signature="network",
+                at=now - link.silent_s,
                 advice=advice,
             )
     return None
@@ -229,31 +229,26 @@ def _describe_activity(group: Group) -> str:
 def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDecision:
     """Record an incident, then restart the ranks, or end the attempt if a budget is spent."""
     blamed = group.report_of(verdict.rank)
-    if (
-        verdict.kind is FailureClass.USER
-        and not verdict.drill
-        and blamed
-        and _may_follow_from_repeat(group, blamed, verdict)
-    ):
+    is_script_error = verdict.kind is FailureClass.USER and not verdict.drill
+    if is_script_error and blamed and _may_follow_from_repeat(group, blamed, verdict):
         # A crash may have left half of a file, on which its code now fails.
         group = revoke_skip(group, blamed.step or 0)
         return abandon_repeat(group, now, verdict.evidence)
-    group, stop_reason = charge_failure(group, now, verdict)
+    group, refusal = charge_failure(group, now, verdict)
     incident = new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
-    if stop_reason:
-        action = FollowUp.RELAUNCH if stop_reason.outcome is Outcome.LOST else FollowUp.STOP
-        incident = replace(incident, action=action, action_reason=stop_reason.explanation)
+    if refusal:
+        action = FollowUp.RELAUNCH if refusal.outcome is Outcome.LOST else FollowUp.STOP
+        incident = replace(incident, action=action, action_reason=refusal.explanation)
     elif verdict.kind is FailureClass.USER and group.spec.restart.max_user_errors == "auto":
         incident = replace(
             incident,
             kind=FailureClass.UNKNOWN,
             action_reason="another try shows whether the script is at fault",
         )
-    group = put_incident(group, incident).with_event(
-        now, EventReason.FAILURE, incident.message, verdict.rank
-    )
-    if stop_reason:
-        reason, explanation, outcome = stop_reason
+    group = put_incident(group, incident)
+    group = group.with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
+    if refusal:
+        reason, explanation, outcome = refusal
         message = f"{verdict.evidence}; {explanation}" if explanation else verdict.evidence
         return end_after_failure(group, now, outcome, reason, message)
     group = replace(
@@ -269,16 +264,13 @@ def _may_follow_from_repeat(group: Group, rank: RankReport, verdict: FailureVerd
     That includes work after ``run.step``.
     """
     newest = group.restore.newest_step if group.restore else None
-    known = (
-        *group.history.failures[-1:],
-        *(failure for failure in group.history.failures if failure.rerun_step is not None),
-    )
-    is_new_error = all(
-        failure.signature != shorten_signature(verdict.signature) for failure in known
-    )
-    return newest is not None and (
-        (rank.step or 0) < newest or (rank.step == newest and is_new_error)
-    )
+    if newest is None:
+        return False
+    failures = group.history.failures
+    reruns = [failure for failure in failures if failure.rerun_step is not None]
+    known = {failure.signature for failure in (*failures[-1:], *reruns)}
+    is_new_error = shorten_signature(verdict.signature) not in known
+    return (rank.step or 0) < newest or (rank.step == newest and is_new_error)
 
 
 def abandon_repeat(group: Group, now: float, problem: str) -> GroupDecision:
@@ -290,9 +282,8 @@ def abandon_repeat(group: Group, now: float, problem: str) -> GroupDecision:
         "the restart that was to repeat a step for verification failed, "
         f"so the ranks restart from the newest state: {problem}"
     )
-    group = group.with_event(now, EventReason.RESTORING, text).stop_training(
-        CoordinatorState.STOPPING, now
-    )
+    group = group.with_event(now, EventReason.RESTORING, text)
+    group = group.stop_training(CoordinatorState.STOPPING, now)
     return GroupDecision(
         group, (StopRanks(group.generation.number),), "RepeatAbandoned", now + REPEAT_S
     )
@@ -307,11 +298,9 @@ def handle_unready_nodes(
     """
     if verdict.kind not in (FailureClass.USER, FailureClass.INTERNAL):
         unfit = list_unready_agents(seen)
-        node = (
-            group.place(unfit[0].index).node_id
-            if len(unfit) == 1 or len(unfit) < len(seen.agents)
-            else None
-        )
+        node = None
+        if len(unfit) == 1 or len(unfit) < len(seen.agents):
+            node = group.place(unfit[0].index).node_id
         # So that the next attempt avoids this node.
         if group.recovery is not None and node is not None:
             group = amend_incident(group, blamed_node=node)
@@ -324,15 +313,10 @@ def handle_unready_nodes(
         )
         incident = replace(incident, excerpt=verdict.excerpt[-8192:] or incident.excerpt)
     else:
-        incident = replace(new_incident(group, verdict, None, now), action=FollowUp.STOP)
+        incident = replace(new_incident(group, verdict, node=None, now=now), action=FollowUp.STOP)
     group = put_incident(group, incident).with_event(now, EventReason.FAILURE, incident.message)
-    return end_after_failure(
-        group,
-        now,
-        Outcome.FAILED,
-        FINAL_REASONS.get(verdict.cause, Reason.USER_ERROR),
-        verdict.evidence,
-    )
+    reason = FINAL_REASONS.get(verdict.cause, Reason.USER_ERROR)
+    return end_after_failure(group, now, Outcome.FAILED, reason, verdict.evidence)
 
 
 _LOST_FOR = {
@@ -362,15 +346,10 @@ def lose_with_incident(
 def stop_ranks(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     """Repeat the order until all ranks have ended. Give up after STOP_LIMIT_S."""
     if now - group.since > STOP_LIMIT_S:
-        left = format_node_names(
-            group, [a for a in seen.agents if not (a.status and a.status.stopped)]
-        )
-        return lose_group(
-            group,
-            now,
-            Reason.PROCESSES_STUCK,
-            f"these nodes did not stop their ranks within {STOP_LIMIT_S:.0f} s: {left}",
-        )
+        running = [agent for agent in seen.agents if not (agent.status and agent.status.stopped)]
+        names = format_node_names(group, running)
+        text = f"these nodes did not stop their ranks within {STOP_LIMIT_S:.0f} s: {names}"
+        return lose_group(group, now, Reason.PROCESSES_STUCK, text)
     return GroupDecision(
         group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S
     )

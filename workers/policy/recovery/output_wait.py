@@ -35,20 +35,14 @@ def await_outputs(group: Group, seen: GroupObservation, now: float) -> Transitio
         )
     if result.problem is None:
         return None
-    cause, what = (
-        (FailureCause.INCOMPLETE, "the job is incomplete")
-        if result.kind is FailureClass.USER
-        else (FailureCause.OUTPUTS, "its outputs were not stored")
+    if result.kind is FailureClass.USER:
+        cause = FailureCause.INCOMPLETE
+        what = "the job is incomplete"
+    else:
+        cause = FailureCause.OUTPUTS
+        what = "its outputs were not stored"
+    evidence = f"all ranks exited with code 0, but {what}: {result.problem}"
+    verdict = FailureVerdict(
+        result.kind, cause, rank=None, evidence=evidence, signature=cause, at=now
     )
-    return handle_failure(
-        group,
-        now,
-        FailureVerdict(
-            result.kind,
-            cause,
-            None,
-            f"all ranks exited with code 0, but {what}: {result.problem}",
-            cause,
-            now,
-        ),
-    )
+    return handle_failure(group, now, verdict)

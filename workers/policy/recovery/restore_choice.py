@@ -1,5 +1,4 @@
-"""PURE: chooses the state that the next generation restores, from the nodes' memory, other nodes'
-memory, or storage.
+"""PURE: chooses the state that the next generation restores, from any node's memory or storage.
 
 The newest valid state is used. An older one is used only if the newer ones are damaged, unwanted or
 out of reach, and an event says so.
@@ -29,6 +28,7 @@ from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
 from workers.policy.model.group_state import Generation
 from workers.policy.model.observation import (
+    AgentObservation,
     GroupObservation,
     are_all_ranks_stopped,
     list_state_holders,
@@ -48,19 +48,14 @@ STORAGE_S = 60.0  # wait this long for storage that does not respond or cannot r
 
 
 def decide_locating(group: Group, seen: GroupObservation, now: float) -> Transition:
-    away = find_node_failure(group, seen, now)
-    if away is not None:
-        return _handle_failed_start(group, seen, now, away)
+    node_failure = find_node_failure(group, seen, now)
+    if node_failure is not None:
+        return _handle_failed_start(group, seen, now, node_failure)
     if not are_all_ranks_stopped(seen):
         return stop_ranks(group, seen, now)
-    # don't wait forever for a leaving node.
+    # Don't wait forever for a leaving node.
     asked = list_state_holders(group, seen) if now - group.since < STOP_LIMIT_S else seen.agents
-    if any(
-        a.status is None
-        or not a.status.stopped
-        or a.status.lineup not in (None, group.spec.active_nodes_hash)
-        for a in asked
-    ):
+    if not all(_has_regrouped(group, agent) for agent in asked):
         return GroupDecision(
             group, (ChangeActiveNodes(group.spec.active_indexes),), "Regrouping", now + REPEAT_S
         )
@@ -69,13 +64,10 @@ def decide_locating(group: Group, seen: GroupObservation, now: float) -> Transit
         return GroupDecision(group, drops, "DroppingStaleSnapshots", now + REPEAT_S)
     newest = find_state_in_memory(group, seen)
     knows_storage = not has_inherited(group, seen)
-    if (
-        knows_storage
-        and newest is not None
-        and newest.step >= (group.checkpoint_step or 0)
-        and not is_doubtful_repeat(group, newest.step)
-    ):
-        return _launch_from(group, seen, now, newest)
+    if knows_storage and newest is not None:
+        is_current = newest.step >= (group.checkpoint_step or 0)
+        if is_current and not is_doubtful_repeat(group, newest.step):
+            return _launch_from(group, seen, now, newest)
     if seen.refused is not None:
         return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, seen.refused)
     past = seen.run_ended
@@ -86,15 +78,17 @@ def decide_locating(group: Group, seen: GroupObservation, now: float) -> Transit
         )
     if seen.catalog is None:
         if now - group.since > STORAGE_S:
-            return _handle_storage_outage(
-                group,
-                seen,
-                now,
-                "checkpoints cannot be listed: "
-                f"{seen.catalog_problem or 'storage does not respond'}",
-            )
+            problem = seen.catalog_problem or "storage does not respond"
+            why = f"checkpoints cannot be listed: {problem}"
+            return _handle_storage_outage(group, seen, now, why)
         return GroupDecision(group, (ReadCatalog(group.since),), "ReadingCatalog", now + REPEAT_S)
     return _restore_from_storage(group, seen, now, seen.catalog, newest)
+
+
+def _has_regrouped(group: Group, agent: AgentObservation) -> bool:
+    if agent.status is None or not agent.status.stopped:
+        return False
+    return agent.status.lineup in (None, group.spec.active_nodes_hash)
 
 
 def _restore_from_storage(
@@ -104,39 +98,51 @@ def _restore_from_storage(
     catalog: tuple[CatalogEntry, ...],
     newest: RestoreOrder | None,
 ) -> Transition:
-    """Restore the newest undamaged checkpoint, unless the state in memory (``newest``) is
-    as new.
-    """
+    """Restore the newest undamaged checkpoint, unless ``newest``, in memory, is as new."""
     barred = group.stored.barred
-    left = [c for c in drop_abandoned(group, catalog) if c.url not in barred]
-    sound = [c for c in left if c.problem is None or c.problem.why is not RestoreRejection.DAMAGED]
-    if newest is not None and not any(
-        c.step > newest.step or (c.step == newest.step and is_doubtful_repeat(group, c.step))
-        for c in sound
-    ):
+    candidates = [entry for entry in drop_abandoned(group, catalog) if entry.url not in barred]
+    valid = [entry for entry in candidates if not _is_damaged(entry)]
+    if newest is not None and not any(_beats_memory(group, entry, newest) for entry in valid):
         return _launch_from(group, seen, now, newest)
-    for c in left[: left.index(sound[0])] if sound else ():
-        group = skip_damaged(group, now, c)
-    if sound and sound[0].problem is not None:
-        return _handle_rejection(group, seen, now, sound[0], ReadCatalog(group.since))
-    if sound:
-        return _choose_checkpoint(group, sound[0]).go(CoordinatorState.STAGING, now)
-    bad = [*group.stored.excluded, *left]
+    if valid:
+        chosen = valid[0]
+        for damaged in candidates[: candidates.index(chosen)]:
+            group = skip_damaged(group, now, damaged)
+        if chosen.problem is not None:
+            return _handle_rejection(group, seen, now, chosen, ReadCatalog(group.since))
+        return _choose_checkpoint(group, chosen).go(CoordinatorState.STAGING, now)
+    bad = [*group.stored.excluded, *candidates]
     if bad:
-        listed = "; ".join(f"step {c.step}: {c.problem}" for c in bad[:10])
+        listed = "; ".join(f"step {entry.step}: {entry.problem}" for entry in bad[:10])
         message = (
             f"no checkpoint can be restored, and starting from zero would lose all steps. {listed}"
         )
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
+    return _start_from_zero(group, seen, now, catalog)
+
+
+def _is_damaged(entry: CatalogEntry) -> bool:
+    return entry.problem is not None and entry.problem.why is RestoreRejection.DAMAGED
+
+
+def _beats_memory(group: Group, entry: CatalogEntry, in_memory: RestoreOrder) -> bool:
+    if entry.step == in_memory.step:
+        return is_doubtful_repeat(group, entry.step)
+    return entry.step > in_memory.step
+
+
+def _start_from_zero(
+    group: Group, seen: GroupObservation, now: float, catalog: tuple[CatalogEntry, ...]
+) -> Transition:
+    """Start without a state, unless a committed checkpoint is missing."""
     if group.spec.origin is None and any(map(group.has_abandoned, catalog)):
-        return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
-    committed = max([group.spec.committed_step, *(c.step for c in group.stored.checkpoints)])
+        return _launch_from(group, seen, now, RestoreOrder(Source.NONE, step=0))
+    steps = [checkpoint.step for checkpoint in group.stored.checkpoints]
+    committed = max([group.spec.committed_step, *steps])
     if committed:
-        where = (
-            "storage"
-            if group.spec.origin is None or group.stored.checkpoints
-            else f"storage of {group.spec.origin.source}"
-        )
+        where = "storage"
+        if group.spec.origin is not None and not group.stored.checkpoints:
+            where = f"storage of {group.spec.origin.source}"
         message = (
             f"the checkpoint of step {committed} is missing from {where}. "
             "Put it back and retry the job, or submit a new one"
@@ -148,41 +154,33 @@ def _restore_from_storage(
             "repeated"
         )
         group = group.with_event(now, EventReason.RESTORING, text)
-    return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
+    return _launch_from(group, seen, now, RestoreOrder(Source.NONE, step=0))
 
 
-def _choose_checkpoint(group: Group, found: CatalogEntry) -> Group:
-    """Restore ``found``, or its base to verify the resume. A base gets only one try."""
+def _choose_checkpoint(group: Group, entry: CatalogEntry) -> Group:
+    """Restore ``entry``, or its base to verify the resume. A base gets only one try."""
     is_first_try = group.first and group.stored.bypassed is None
-    if found.base is None or not is_first_try or found.world_size != group.spec.world_size:
-        return replace(group, restore=_order_for(group, found))
-    group = group.with_stored(bypassed=found)
-    return replace(
-        group,
-        restore=RestoreOrder(
-            Source.STORAGE, found.base.step, found.base.url, newest_step=found.step
-        ),
-    )
+    if entry.base is None or not is_first_try or entry.world_size != group.spec.world_size:
+        return replace(group, restore=_order_for(group, entry))
+    group = group.with_stored(bypassed=entry)
+    order = RestoreOrder(Source.STORAGE, entry.base.step, entry.base.url, newest_step=entry.step)
+    return replace(group, restore=order)
 
 
-def _order_for(group: Group, found: CatalogEntry) -> RestoreOrder:
-    return RestoreOrder(
-        Source.STORAGE,
-        found.step,
-        found.url,
-        None if found.world_size == group.spec.world_size else found.world_size,
-    )
+def _order_for(group: Group, entry: CatalogEntry) -> RestoreOrder:
+    other_size = None if entry.world_size == group.spec.world_size else entry.world_size
+    return RestoreOrder(Source.STORAGE, entry.step, entry.url, other_size)
 
 
 def _handle_rejection(
-    group: Group, seen: GroupObservation, now: float, found: CatalogEntry, again: CoordinatorAction
+    group: Group, seen: GroupObservation, now: float, entry: CatalogEntry, retry: CoordinatorAction
 ) -> Transition:
     """Handle an undamaged checkpoint that cannot be restored now. An older one would lose steps."""
-    assert found.problem is not None
-    why = f"step {found.step} at {found.url}: {found.problem}"
-    if found.problem.why is RestoreRejection.UNSUITED:
+    assert entry.problem is not None
+    why = f"step {entry.step} at {entry.url}: {entry.problem}"
+    if entry.problem.why is RestoreRejection.UNSUITED:
         return close_group(group, now, Outcome.FAILED, Reason.UNSUITED_CHECKPOINT, why)
-    if found.problem.why is RestoreRejection.NO_ROOM:
+    if entry.problem.why is RestoreRejection.NO_ROOM:
         return lose_group(group, now, Reason.NO_ROOM_FOR_CHECKPOINT, why)
     if group.away_since is None:
         remedy = (
@@ -192,7 +190,7 @@ def _handle_rejection(
         group = replace(group, away_since=now).with_event(now, EventReason.STATE_UNUSABLE, text)
     if now - (group.away_since or now) > STORAGE_S:
         return _handle_storage_outage(group, seen, now, why)
-    return GroupDecision(group, (again,), "CheckpointUnreadable", now + REPEAT_S)
+    return GroupDecision(group, (retry,), "CheckpointUnreadable", now + REPEAT_S)
 
 
 def _handle_storage_outage(
@@ -219,38 +217,33 @@ def decide_staging(group: Group, seen: GroupObservation, now: float) -> Transiti
     if disturbed is not None:
         return disturbed
     answers = {
-        a.index: a.status.staged[url] for a in seen.agents if a.status and url in a.status.staged
+        agent.index: agent.status.staged[url]
+        for agent in seen.agents
+        if agent.status and url in agent.status.staged
     }
-    problem = min(
-        (p for p in answers.values() if p is not None),
-        key=lambda p: list(RestoreRejection).index(p.why),
-        default=None,
-    )
+    problems = [answer for answer in answers.values() if answer is not None]
+    precedence = list(RestoreRejection)
+    problem = min(problems, key=lambda answer: precedence.index(answer.why), default=None)
     is_late = now - group.since > group.spec.timeouts.start_s
     if restore.newest_step is not None:
-        # Else a copy in progress would take memory.
+        # After a problem, wait for all answers: a copy in progress would take memory.
         if is_late or (problem is not None and len(answers) == len(seen.agents)):
             text = (
                 f"no step is repeated to verify this resume, because step {restore.step} cannot "
                 f"be read: {problem or 'timeout'}"
             )
-            return group.with_event(now, EventReason.RESTORING, text).go(
-                CoordinatorState.LOCATING, now
-            )
+            group = group.with_event(now, EventReason.RESTORING, text)
+            return group.go(CoordinatorState.LOCATING, now)
     elif problem is not None:
-        found = CatalogEntry(url, restore.step, problem)
+        entry = CatalogEntry(url, restore.step, problem)
         if problem.why is not RestoreRejection.DAMAGED:
-            return _handle_rejection(group, seen, now, found, StageCheckpoint(url))
-        return skip_damaged(group, now, found).go(CoordinatorState.LOCATING, now)
+            return _handle_rejection(group, seen, now, entry, StageCheckpoint(url))
+        return skip_damaged(group, now, entry).go(CoordinatorState.LOCATING, now)
     if len(answers) == len(seen.agents):
         return _launch_from(group, seen, now, restore)
     if is_late:
-        return _handle_storage_outage(
-            group,
-            seen,
-            now,
-            f"{url} was not read within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s",
-        )
+        why = f"{url} was not read within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
+        return _handle_storage_outage(group, seen, now, why)
     return GroupDecision(group, (StageCheckpoint(url),), "ReadingCheckpoint", now + REPEAT_S)
 
 
@@ -261,35 +254,34 @@ def _launch_from(group: Group, seen: GroupObservation, now: float, restore: Rest
     group = begin_repeat(group, restore, now)
     group = count_lost_steps(group, restore)
     group = note_uncompared(group, seen, restore)
-    recovery = group.recovery
-    if (group.generation.move is not None or group.unfetched) and (
-        recovery is None or recovery.incident.cause == FailureCause.SICK_NODE
-    ):
-        group = group.with_event(now, EventReason.RESTORING, _moved_text(group, restore))
-    elif recovery is None and restore.source == Source.STORAGE:
-        repeat = (
-            f", by way of step {restore.step} to verify the resume" if restore.newest_step else ""
-        )
-        group = group.with_event(
-            now,
-            EventReason.RESTORING,
-            f"resuming from the checkpoint of step {restore.reached_step}{repeat}",
-        )
-    elif restore.source in (Source.MEMORY, Source.PEER) and has_inherited(group, seen):
-        group = group.with_event(
-            now,
-            EventReason.RESTORING,
-            f"resuming from step {restore.reached_step}, which the nodes have kept in memory",
-        )
+    text = _describe_resume(group, seen, restore)
+    if text is not None:
+        group = group.with_event(now, EventReason.RESTORING, text)
     group = replace(
         group.go(CoordinatorState.LAUNCHING, now),
-        # The listing has claimed it.
+        # Listing the checkpoints has claimed the folder.
         spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),
         generation=Generation(newest_generation(group, seen) + 1),
         restore=replace(restore, separates_replicas=group.replicas.stay_apart),
     )
     group = begin_resume(group, restore)
     return group if restore.pending else mark_state_ready(group)
+
+
+def _describe_resume(group: Group, seen: GroupObservation, restore: RestoreOrder) -> str | None:
+    """Return the text of an event about the restored state, if one is needed."""
+    recovery = group.recovery
+    is_planned = recovery is None or recovery.incident.cause == FailureCause.SICK_NODE
+    if is_planned and (group.generation.move is not None or group.unfetched):
+        return _moved_text(group, restore)
+    if recovery is None and restore.source == Source.STORAGE:
+        text = f"resuming from the checkpoint of step {restore.reached_step}"
+        if restore.newest_step:
+            text += f", by way of step {restore.step} to verify the resume"
+        return text
+    if restore.source in (Source.MEMORY, Source.PEER) and has_inherited(group, seen):
+        return f"resuming from step {restore.reached_step}, which the nodes have kept in memory"
+    return None
 
 
 def _moved_text(group: Group, restore: RestoreOrder) -> str:
@@ -307,14 +299,14 @@ def _handle_disturbance(group: Group, seen: GroupObservation, now: float) -> Tra
 
     Return None if there are none.
     """
-    away = find_node_failure(group, seen, now)
-    if away is not None:
-        return _handle_failed_start(group, seen, now, away)
+    node_failure = find_node_failure(group, seen, now)
+    if node_failure is not None:
+        return _handle_failed_start(group, seen, now, node_failure)
     return None if are_all_ranks_stopped(seen) else group.go(CoordinatorState.LOCATING, now)
 
 
 def _handle_failed_start(
-    group: Group, seen: GroupObservation, now: float, away: FailureVerdict
+    group: Group, seen: GroupObservation, now: float, verdict: FailureVerdict
 ) -> GroupDecision:
     """Handle an agent that ended before the launch.
 
@@ -322,4 +314,4 @@ def _handle_failed_start(
     """
     group = group.with_generation(number=newest_generation(group, seen) + 1)
     group = replace(group, restore=None)
-    return handle_failure(group, now, away)
+    return handle_failure(group, now, verdict)

@@ -1,6 +1,4 @@
-"""PURE: gives a script another start if it fails on one of its own checkpoints that may be
-half-written.
-"""
+"""PURE: restarts a script that fails on a checkpoint that it may have half-written."""
 
 from __future__ import annotations
 
@@ -21,46 +19,40 @@ def blame_checkpoint(
     ranks: Sequence[RankReport],
     failures: Sequence[Failure],
 ) -> FailureVerdict:
-    """Excuse an error of a script that has made no progress from a checkpoint that may be
-    half-written.
-    """
-    doubtful = next(
-        (
-            a.status.doubtful_checkpoint
-            for a in seen.agents
-            if a.status and a.status.doubtful_checkpoint
-        ),
-        None,
-    )
-    if (
-        doubtful is None
-        or verdict.kind != FailureClass.USER
-        or any(rank.first_step_at or rank.updates for rank in ranks)
-    ):
+    """Excuse a script's error if it made no progress from a checkpoint that may be half-written."""
+    fingerprint = _find_doubtful_checkpoint(seen)
+    if fingerprint is None or verdict.kind != FailureClass.USER:
         return verdict
-    if _count(failures, _REJECTED + doubtful) >= TRIES:  # the one before has not helped
+    if any(rank.first_step_at or rank.updates for rank in ranks):
+        return verdict
+    signature = _REJECTED + fingerprint
+    if _count(failures, signature) >= TRIES:  # the checkpoint before it has not helped
         return verdict
     evidence = f"the script failed on a checkpoint that may be half-written: {verdict.evidence}"
-    return replace(
-        verdict, kind=FailureClass.UNKNOWN, evidence=evidence, signature=_REJECTED + doubtful
-    )
+    return replace(verdict, kind=FailureClass.UNKNOWN, evidence=evidence, signature=signature)
+
+
+def _find_doubtful_checkpoint(seen: GroupObservation) -> str | None:
+    for agent in seen.agents:
+        if agent.status and agent.status.doubtful_checkpoint:
+            return agent.status.doubtful_checkpoint
+    return None
 
 
 def find_rejected(failures: Sequence[Failure]) -> str | None:
-    """Return the fingerprint of the checkpoint on which the script keeps failing, unless it has
-    failed on the one before too.
+    """Return the fingerprint of the checkpoint on which the script keeps failing.
+
+    Return None if it has failed on the one before too.
     """
     for failure in reversed(failures):
         if failure.kind == FailureClass.USER:
             return None
         if failure.signature.startswith(_REJECTED):
-            return (
-                failure.signature.removeprefix(_REJECTED)
-                if _count(failures, failure.signature) >= TRIES
-                else None
-            )
+            if _count(failures, failure.signature) < TRIES:
+                return None
+            return failure.signature.removeprefix(_REJECTED)
     return None
 
 
 def _count(failures: Sequence[Failure], signature: str) -> int:
-    return sum(failure.signature == signature for failure in failures)
+    return sum(1 for failure in failures if failure.signature == signature)

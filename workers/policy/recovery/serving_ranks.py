@@ -29,14 +29,16 @@ def list_needed_serving_ranks(
 
     ``ranks``: those that train.
     """
-    done = bool(ranks) and all(r.exit_code == 0 for r in ranks)
+    done = bool(ranks) and all(rank.exit_code == 0 for rank in ranks)
     handled = {restart.order for restart in group.generation.rank_restarts}
     current = (
-        r
-        for r in group.serving
-        if r.generation == group.generation.number and _order(r) not in handled
+        rank
+        for rank in group.serving
+        if rank.generation == group.generation.number and _order(rank) not in handled
     )
-    return tuple(r for r in current if not (done and (r.exit_code == 0 or _restarts_alone(r))))
+    if not done:
+        return tuple(current)
+    return tuple(rank for rank in current if rank.exit_code != 0 and not _restarts_alone(rank))
 
 
 def restart_after_failure(
@@ -44,22 +46,20 @@ def restart_after_failure(
 ) -> Transition:
     """Restart the blamed rank alone if that is enough, else all ranks."""
     serving = list_needed_serving_ranks(group, ranks)
-    blamed = next((r for r in serving if r.rank == verdict.rank and _restarts_alone(r)), None)
-    others_failed = any(has_failed(r) and not _restarts_alone(r) for r in (*ranks, *serving))
-    connecting = not group.generation.training or (
-        group.progress.reports_steps and not group.is_stepping
+    independent = (rank for rank in serving if _restarts_alone(rank))
+    blamed = next((rank for rank in independent if rank.rank == verdict.rank), None)
+    others_failed = any(
+        has_failed(rank) and not _restarts_alone(rank) for rank in (*ranks, *serving)
     )
-    # Leaving a sick node takes a new generation.
-    if (
-        blamed is None
-        or others_failed
-        or connecting
-        or verdict.cause == FailureCause.HARDWARE
-        or blamed.node_index in group.membership.sick
-    ):
+    awaits_step = group.progress.reports_steps and not group.is_stepping
+    connecting = not group.generation.training or awaits_step
+    if blamed is None or others_failed or connecting:
         return handle_rank_failure(group, now, verdict)
-    charged, stop_reason = charge_failure(group, now, verdict)
-    if stop_reason is not None:
+    # Leaving a sick node takes a new generation.
+    if verdict.cause == FailureCause.HARDWARE or blamed.node_index in group.membership.sick:
+        return handle_rank_failure(group, now, verdict)
+    charged, refusal = charge_failure(group, now, verdict)
+    if refusal is not None:
         return handle_rank_failure(group, now, verdict)
     number = group.history.ranks_restarted + 1
     incident = replace(
@@ -72,9 +72,8 @@ def restart_after_failure(
     restarts = (*group.generation.rank_restarts, restart)
     group = charged.with_generation(rank_restarts=restarts, stacks_asked_at=None)
     group = group.with_history(ranks_restarted=number)
-    return put_incident(group, incident).with_event(
-        now, EventReason.FAILURE, incident.message, blamed.rank
-    )
+    group = put_incident(group, incident)
+    return group.with_event(now, EventReason.FAILURE, incident.message, blamed.rank)
 
 
 def advance_rank_restarts(group: Group, now: float) -> tuple[Group, tuple[RestartRank, ...]]:
@@ -86,14 +85,7 @@ def advance_rank_restarts(group: Group, now: float) -> tuple[Group, tuple[Restar
         return group.with_generation(rank_restarts=()), ()
     orders = []
     for restart in group.generation.rank_restarts:
-        new = next(
-            (
-                r
-                for r in group.serving
-                if r.rank == restart.order.rank and r.restarts > restart.order.restarts
-            ),
-            None,
-        )
+        new = _find_new_process(group, restart.order)
         at = _continued_at(group, new, now)
         if at is not None:
             group = _close(group, restart, at, now)
@@ -102,17 +94,22 @@ def advance_rank_restarts(group: Group, now: float) -> tuple[Group, tuple[Restar
     return group, tuple(orders)
 
 
+def _find_new_process(group: Group, order: RestartRank) -> RankReport | None:
+    for rank in group.serving:
+        if rank.rank == order.rank and rank.restarts > order.restarts:
+            return rank
+    return None
+
+
 def _continued_at(group: Group, new: RankReport | None, now: float) -> float | None:
-    """Return when training was seen to continue beside the ``new`` process, or to finish without
-    it.
-    """
+    """Return when we saw training continue beside the ``new`` process, or finish without it."""
     if group.stage is CoordinatorState.FINISHING:
         return now
     if new is None or new.started_at is None:
         return None
     if not group.progress.reports_steps:
         return new.started_at
-    step_at = min((r.step_at or 0.0 for r in group.ranks), default=0.0)
+    step_at = min((rank.step_at or 0.0 for rank in group.ranks), default=0.0)
     return step_at if step_at > new.started_at else None
 
 

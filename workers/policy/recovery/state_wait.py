@@ -29,31 +29,32 @@ from workers.policy.recovery.on_failure import (
 
 def await_state(group: Group, seen: GroupObservation, now: float) -> Transition | None:
     """Return what to do while ranks wait for their state. None: they don't."""
-    waiting = {a.index: a.status.fetch for a in seen.agents if a.status and a.status.fetch}
+    waiting = {
+        agent.index: agent.status.fetch
+        for agent in seen.agents
+        if agent.status and agent.status.fetch
+    }
     restore = group.restore
     if restore is None or not restore.pending:
         return _allow_restore(group, now) if waiting else None
-    problem = next(
-        (
-            f"node {group.place(index).label}: {fetch.problem}"
-            for index, fetch in waiting.items()
-            if fetch.problem
-        ),
-        None,
-    )
-    if (
-        problem is None
-        and all(a.status for a in seen.agents)
-        and all(fetch.done for fetch in waiting.values())
-    ):
-        return mark_state_ready(
-            _say_source(group, restore, any(fetch.from_peers for fetch in waiting.values()), now)
-        )
-    if problem is None and now - group.since <= group.spec.timeouts.start_s:
+    for index, fetch in waiting.items():
+        if fetch.problem:
+            problem = f"node {group.place(index).label}: {fetch.problem}"
+            return _handle_failed_fetch(group, restore, problem, now)
+    if all(agent.status for agent in seen.agents) and all(fetch.done for fetch in waiting.values()):
+        from_peers = any(fetch.from_peers for fetch in waiting.values())
+        return mark_state_ready(_report_source(group, restore, from_peers, now))
+    if now - group.since <= group.spec.timeouts.start_s:
         return GroupDecision(
             group, (FetchState(group.generation.number),), "FetchingState", now + REPEAT_S
         )
-    problem = problem or f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
+    problem = f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
+    return _handle_failed_fetch(group, restore, problem, now)
+
+
+def _handle_failed_fetch(
+    group: Group, restore: RestoreOrder, problem: str, now: float
+) -> Transition:
     if restore.newest_step is not None:
         return abandon_repeat(group, now, problem)
     # The new node may be at fault, and the holder can still write a checkpoint.
@@ -62,9 +63,8 @@ def await_state(group: Group, seen: GroupObservation, now: float) -> Transition 
             f"the replacement could not get the copy of step {restore.step}, "
             f"so its holder writes it to storage: {problem}"
         )
-        return group.with_event(now, EventReason.STATE_UNUSABLE, text).go(
-            CoordinatorState.SAVING, now
-        )
+        group = group.with_event(now, EventReason.STATE_UNUSABLE, text)
+        return group.go(CoordinatorState.SAVING, now)
     text = (
         f"step {restore.step} cannot be restored from the nodes' memory, "
         f"so the ranks restart from the next best state: {problem}"
@@ -83,10 +83,10 @@ def is_awaiting_state(group: Group, seen: GroupObservation) -> bool:
 
     They would not follow SIGTERM either.
     """
-    return group.fetching or (
-        group.stage is CoordinatorState.TRAINING
-        and any(a.status and a.status.fetch for a in seen.agents)
-    )
+    if group.fetching:
+        return True
+    is_training = group.stage is CoordinatorState.TRAINING
+    return is_training and any(agent.status and agent.status.fetch for agent in seen.agents)
 
 
 def _allow_restore(group: Group, now: float) -> GroupDecision:
@@ -109,7 +109,7 @@ def mark_state_ready(group: Group) -> Group:
     )
 
 
-def _say_source(group: Group, restore: RestoreOrder, from_peers: bool, now: float) -> Group:
+def _report_source(group: Group, restore: RestoreOrder, from_peers: bool, now: float) -> Group:
     if restore.source is Source.PEER:
         return group.with_event(
             now,
@@ -121,6 +121,5 @@ def _say_source(group: Group, restore: RestoreOrder, from_peers: bool, now: floa
     if group.recovery is not None and group.recovery.incident.restored_from is Source.MEMORY:
         group = amend_incident(group, restored_from=Source.PEER)
     text = f"replaced damaged parts of step {restore.step} from other nodes' memory"
-    return replace(group, restore=replace(restore, source=Source.PEER)).with_event(
-        now, EventReason.RESTORING, text
-    )
+    group = replace(group, restore=replace(restore, source=Source.PEER))
+    return group.with_event(now, EventReason.RESTORING, text)

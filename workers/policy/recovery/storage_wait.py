@@ -42,17 +42,14 @@ def blame_storage(
     None: the verdict stands.
     """
     has_exited = bool(verdict.exit_code)
-    if (
-        verdict.from_outside
-        or verdict.cause in _NEVER_STORAGE
-        or not (has_exited or verdict.cause == FailureCause.HANG)
-    ):
+    has_hung = verdict.cause == FailureCause.HANG
+    if verdict.from_outside or verdict.cause in _NEVER_STORAGE or not (has_exited or has_hung):
         return None
     problem = find_storage_problem(group, seen, needs_writes=has_exited)
     if problem is None:
         is_probing = any(
-            a.status and a.status.storage.is_probing and a.missing_since is None
-            for a in seen.agents
+            agent.status and agent.status.storage.is_probing and agent.missing_since is None
+            for agent in seen.agents
         )
         return GroupDecision(group, (), "ProbingStorage", now + REPEAT_S) if is_probing else None
     if group.recovery is None:
@@ -60,16 +57,15 @@ def blame_storage(
         excused = FailureVerdict(
             FailureClass.INFRASTRUCTURE,
             FailureCause.STORAGE_UNAVAILABLE,
-            None,
-            evidence,
-            "storage",
-            verdict.at,
-            verdict.excerpt,
+            rank=None,
+            evidence=evidence,
+            signature="storage",
+            at=verdict.at,
+            excerpt=verdict.excerpt,
         )
-        incident = new_incident(group, excused, None, now)
-        group = replace(
-            put_incident(group, incident), recovery=RecoveryProgress(incident, now)
-        ).with_event(now, EventReason.FAILURE, incident.message)
+        incident = new_incident(group, excused, node=None, now=now)
+        group = replace(put_incident(group, incident), recovery=RecoveryProgress(incident, now))
+        group = group.with_event(now, EventReason.FAILURE, incident.message)
     group = group.stop_training(CoordinatorState.STOPPING, now)
     return group.waiting_for_storage(now, problem, needs_writes=has_exited)
 
@@ -82,23 +78,18 @@ def await_storage(group: Group, seen: GroupObservation, now: float) -> Transitio
     wait = group.storage_wait
     if list_lost_agents(seen, now):
         return None
-    is_held = group.stage in _BEFORE_RANKS or (
-        group.stage in (CoordinatorState.SAVING, CoordinatorState.FINISHING)
-        and are_all_ranks_stopped(seen)
-    )
+    is_saving = group.stage in (CoordinatorState.SAVING, CoordinatorState.FINISHING)
+    is_held = group.stage in _BEFORE_RANKS or (is_saving and are_all_ranks_stopped(seen))
     if wait is not None and is_held and now - group.since > RENEW_S:
         return replace(group, since=now)
     if group.stage not in _BEFORE_RANKS:
         return None
     problem = find_storage_problem(group, seen, needs_writes=wait is not None and wait.needs_writes)
     if problem is None:
-        return (
-            None
-            if wait is None
-            else replace(
-                group, storage_wait=None, checkpointing=replace(group.checkpointing, retry_at=0.0)
-            )
-        )
+        if wait is None:
+            return None
+        checkpointing = replace(group.checkpointing, retry_at=0.0)
+        return replace(group, storage_wait=None, checkpointing=checkpointing)
     if group.stage is CoordinatorState.LAUNCHING:  # some nodes may have started their ranks
         return group.go(CoordinatorState.STOPPING, now)
     if wait is None:
@@ -106,20 +97,14 @@ def await_storage(group: Group, seen: GroupObservation, now: float) -> Transitio
             group = amend_incident(group, hint="the restart had to wait for the storage")
         return group.waiting_for_storage(now, problem)
     is_stopped = are_all_ranks_stopped(seen) and all(
-        a.status and a.status.fenced >= group.generation.number for a in seen.agents
+        agent.status and agent.status.fenced >= group.generation.number for agent in seen.agents
     )
-    if (
-        is_stopped
-        and now - wait.since > FREE_NODES_S
-        and (freed := _free_nodes(group, seen, now, problem))
-    ):
-        return freed
-    return GroupDecision(
-        group,
-        () if is_stopped else (StopRanks(group.generation.number),),
-        "WaitingForStorage",
-        now + REPEAT_S,
-    )
+    if is_stopped and now - wait.since > FREE_NODES_S:
+        freed = _free_nodes(group, seen, now, problem)
+        if freed is not None:
+            return freed
+    actions = () if is_stopped else (StopRanks(group.generation.number),)
+    return GroupDecision(group, actions, "WaitingForStorage", now + REPEAT_S)
 
 
 def _free_nodes(
@@ -127,28 +112,20 @@ def _free_nodes(
 ) -> GroupDecision | None:
     """End the attempt, unless that would lose the state in memory."""
     newest = find_state_in_memory(group, seen)
-    is_stored = newest is None or newest.step <= (
-        group.checkpoint_step or group.spec.committed_step
-    )
+    stored_step = group.checkpoint_step or group.spec.committed_step
+    is_stored = newest is None or newest.step <= stored_step
     if not (is_stored or nodes_without_storage(group, seen)):
         return None
     group = replace(group, storage_wait=None)
-    if (
-        group.first
-        and group.stage is CoordinatorState.WARMING
-        and 0 < len(list_unready_agents(seen)) < len(seen.agents)
-    ):  # so the node is at fault
-        return handle_unready_nodes(
-            group,
-            seen,
-            now,
-            FailureVerdict(
-                FailureClass.INFRASTRUCTURE,
-                FailureCause.CANNOT_START,
-                None,
-                problem,
-                "storage",
-                now,
-            ),
+    is_node_at_fault = 0 < len(list_unready_agents(seen)) < len(seen.agents)
+    if group.first and group.stage is CoordinatorState.WARMING and is_node_at_fault:
+        verdict = FailureVerdict(
+            FailureClass.INFRASTRUCTURE,
+            FailureCause.CANNOT_START,
+            rank=None,
+            evidence=problem,
+            signature="storage",
+            at=now,
         )
+        return handle_unready_nodes(group, seen, now, verdict)
     return lose_group(group, now, Reason.STORAGE_UNAVAILABLE, problem, saves=True)
