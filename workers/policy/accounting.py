@@ -47,9 +47,7 @@ STALLS = {
 
 
 def update_time_account(group: Group, now: float) -> Group:
-    """Settle the time that the newest rank reports explain, and all the rest once the group has
-    ended.
-    """
+    """Settle the time that the newest rank reports explain, and the rest once the group ends."""
     account = group.time_account
     if account.closed:
         return group
@@ -61,27 +59,21 @@ def update_time_account(group: Group, now: float) -> Group:
             # Unlike a dead serving rank, a frozen one holds up the others.
             if restart.incident.cause == FailureCause.HANG:
                 account = _settle(account, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
-        if group.stage is CoordinatorState.ENDING and any(
-            r.phase is RankPhase.EVAL for r in group.ranks
-        ):  # no step may follow to report it
+        is_ending = group.stage is CoordinatorState.ENDING
+        # No step may follow to report the evaluation.
+        if is_ending and any(rank.phase is RankPhase.EVAL for rank in group.ranks):
             account = _settle(account, group.since, now, {Bucket.BETWEEN_STEPS: 1.0})
     if group.ranks and group.ranks[0].rank == 0 and group.later_stage:
         account = _book_later_stage(group, account, group.later_stage, now)
     if group.stage is CoordinatorState.ENDED:
-        account = replace(
-            _settle(account, now, now, {_guess_pending_bucket(group, account): 1.0}), closed=True
-        )
-    return (
-        group
-        if account is group.time_account
-        else replace(group, time_account=_count_drill(group, account))
-    )
+        account = replace(_settle_pending(group, account, now), closed=True)
+    if account is group.time_account:
+        return group
+    return replace(group, time_account=_count_drill(group, account))
 
 
 def _count_drill(group: Group, account: TimeAccount) -> TimeAccount:
-    """Count the time that ``account`` has newly lost as that of a drill, if the last failure before
-    its end was one.
-    """
+    """Count newly lost time toward drills, if the last failure within ``account`` was a drill."""
     lost = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
     lost_s = sum(
         account.seconds.get(bucket, 0.0) - group.time_account.seconds.get(bucket, 0.0)
@@ -99,20 +91,10 @@ def set_preparing(group: Group, preparing: str, now: float) -> Group:
 
     Before the first ranks, that has its own bucket; later it is part of a recovery or a move.
     """
-    if (
-        bool(preparing) != bool(group.preparing)
-        and group.generation.number < group.spec.first_generation
-        and not group.time_account.closed
-    ):
-        group = replace(
-            group,
-            time_account=_settle(
-                group.time_account,
-                now,
-                now,
-                {_guess_pending_bucket(group, group.time_account): 1.0},
-            ),
-        )
+    begins_or_ends = bool(preparing) != bool(group.preparing)
+    has_launched = group.generation.number >= group.spec.first_generation
+    if begins_or_ends and not has_launched and not group.time_account.closed:
+        group = replace(group, time_account=_settle_pending(group, group.time_account, now))
     return group if preparing == group.preparing else replace(group, preparing=preparing)
 
 
@@ -150,6 +132,10 @@ def _settle(
     return replace(account, until=account.until + length, seconds=account.seconds | added)
 
 
+def _settle_pending(group: Group, account: TimeAccount, now: float) -> TimeAccount:
+    return _settle(account, now, now, {_guess_pending_bucket(group, account): 1.0})
+
+
 def _interruptions(group: Group) -> list[Incident]:
     """Return the incidents that ended a generation."""
     return [incident for incident in group.history.incidents if not incident.number]
@@ -157,9 +143,8 @@ def _interruptions(group: Group) -> list[Incident]:
 
 def _gap(group: Group, account: TimeAccount, generation: int) -> Bucket:
     """Return why no work was done between the last generation that worked and ``generation``."""
-    if any(
-        account.generation <= incident.generation < generation for incident in _interruptions(group)
-    ):
+    incidents = _interruptions(group)
+    if any(account.generation <= incident.generation < generation for incident in incidents):
         return Bucket.RECOVERY
     if account.generation >= group.spec.first_generation:
         return Bucket.MOVING
@@ -174,59 +159,55 @@ def _book_start(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     ranks = group.ranks
     generation = group.ranks[0].generation
     gap = _gap(group, account, generation)
-    first = min(
-        (r for r in ranks if r.first_step_at), key=lambda r: r.first_step_at or now, default=None
-    )
-    ready_at = max(r.restored_at or r.started_at or 0.0 for r in ([first] if first else ranks))
+    stepped = [rank for rank in ranks if rank.first_step_at]
+    first = min(stepped, key=lambda rank: rank.first_step_at or now, default=None)
+    awaited = (first,) if first else ranks
+    ready_at = max(rank.restored_at or rank.started_at or 0.0 for rank in awaited)
     account = _settle(account, ready_at, now, {gap: 1.0})
     if first is None:
         return _book_unmeasured(group, account, now)
-    account = _settle(
-        account,
-        first.first_step_at or now,
-        now,
-        {Bucket.FIRST_STEP if gap is Bucket.STARTUP else gap: 1.0},
-    )
+    bucket = Bucket.FIRST_STEP if gap is Bucket.STARTUP else gap
+    account = _settle(account, first.first_step_at or now, now, {bucket: 1.0})
     restored = first.restored or first.loaded_step or 0
-    return _reach(
-        replace(
-            account, generation=generation, best_step=max(account.best_step, restored), times={}
-        ),
-        restored + 1,
-    )
+    best_step = max(account.best_step, restored)
+    account = replace(account, generation=generation, best_step=best_step, times={})
+    return _reach(account, restored + 1)
 
 
 def _book_unmeasured(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     """Settle a generation that is over, if its script reports no steps."""
     ranks = group.ranks
     generation = group.ranks[0].generation
-    runs = generation == group.generation.number and group.stage in RANKS_RUN
-    never_steps = not group.progress.reports_steps or (
-        not account.best_step and all(r.exit_code == 0 or r.restored_at is None for r in ranks)
-    )
-    if runs or not never_steps:
+    if generation == group.generation.number and group.stage in RANKS_RUN:
         return account
-    ended_at = next(
-        (i.at for i in _interruptions(group) if i.generation == generation),
-        max(r.ended_at or now for r in ranks),
-    )
+    was_cut_short = any(rank.exit_code != 0 and rank.restored_at is not None for rank in ranks)
+    if group.progress.reports_steps and (account.best_step or was_cut_short):
+        return account
+    causes = [incident for incident in _interruptions(group) if incident.generation == generation]
+    ended_at = causes[0].at if causes else max(rank.ended_at or now for rank in ranks)
     return replace(_settle(account, ended_at, now, {Bucket.UNMEASURED: 1.0}), generation=generation)
 
 
-def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
-    """Settle the steps that all running ranks have reported.
+def _find_finished_step(group: Group, now: float) -> tuple[int, float]:
+    """Return the newest step that all running ranks have reported, and its time.
 
-    Once they stop, settle those that any rank has finished.
+    Once they stop, return the newest that any rank has finished.
     """
-    stepped = [(r.step, r.step_at, r.ended_at is None) for r in group.ranks if r.step and r.step_at]
-    running = [
-        (step, at)
-        for step, at, runs in stepped
-        if runs and group.stage is CoordinatorState.TRAINING
-    ]
-    step, at = (
-        min(running) if running else max(((step, at) for step, at, _ in stepped), default=(0, now))
-    )
+    stepped = []
+    running = []
+    for rank in group.ranks:
+        if rank.step and rank.step_at:
+            stepped.append((rank.step, rank.step_at))
+            if rank.ended_at is None:
+                running.append((rank.step, rank.step_at))
+    if running and group.stage is CoordinatorState.TRAINING:
+        return min(running)
+    return max(stepped, default=(0, now))
+
+
+def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
+    """Settle the steps that the ranks have finished."""
+    step, at = _find_finished_step(group, now)
     if step <= account.step:
         return account
     verified_until = max(account.step, min(step, _last_verification_step(group, account)))
@@ -236,18 +217,16 @@ def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
         bucket: share * (1 - repeated - verifying)
         for bucket, share in _step_shares(group.ranks, account.times).items()
     }
-    # Without run.restore, steps count from 1 again even if the script has loaded its own
-    # checkpoint.
-    again = (
-        Bucket.REPEATED_STEPS
-        if _follows_count(group, account) or any(r.restored is not None for r in group.ranks)
-        else Bucket.UNMEASURED
-    )
-    account = _settle(account, at, now, shares | {again: repeated, Bucket.VERIFICATION: verifying})
-    return _reach(
-        replace(account, times=account.times | {r.rank: r.times for r in group.ranks if r.times}),
-        step,
-    )
+    if _follows_count(group, account) or any(rank.restored is not None for rank in group.ranks):
+        shares[Bucket.REPEATED_STEPS] = repeated
+    else:
+        # Without run.restore, steps count from 1 again even if the script has loaded its own
+        # checkpoint.
+        shares[Bucket.UNMEASURED] = repeated
+    shares[Bucket.VERIFICATION] = verifying
+    account = _settle(account, at, now, shares)
+    times = {rank.rank: rank.times for rank in group.ranks if rank.times}
+    return _reach(replace(account, times=account.times | times), step)
 
 
 def _last_verification_step(group: Group, account: TimeAccount) -> int:
@@ -256,11 +235,9 @@ def _last_verification_step(group: Group, account: TimeAccount) -> int:
     Every start pays for a slow first step, so that stays in its bucket. The step after the repeated
     ones is booked in its place.
     """
-    newest = (
-        group.restore.newest_step
-        if group.restore and account.generation == group.generation.number
-        else None
-    )
+    if group.restore is None or account.generation != group.generation.number:
+        return 0
+    newest = group.restore.newest_step
     return 0 if newest is None else newest + 1
 
 
@@ -279,30 +256,20 @@ def _book_later_stage(
     if not (updates or runs_unseen):
         return account
     if account.generation < rank.generation:
-        account = _settle(
-            account,
-            updates.first_step_at if updates else now,
-            now,
-            {_gap(group, account, rank.generation): 1.0},
-        )
+        began_at = updates.first_step_at if updates else now
+        account = _settle(account, began_at, now, {_gap(group, account, rank.generation): 1.0})
         account = replace(account, generation=rank.generation, step=later.after_step, times={})
     if updates is None:
         return _settle(account, now, now, {Bucket.UNMEASURED: 1.0})
     generation, settled = account.later_step
     if generation != rank.generation:
         settled = (later.resumed_step or 0) + 1
-    reached = (
-        0
-        if later.resumed_step is None
-        else max(later.starts.step_before or 0, later.starts.highest_lost_step)
-    )
+    reached = 0
+    if later.resumed_step is not None:
+        reached = max(later.starts.step_before or 0, later.starts.highest_lost_step)
     repeated = max(0, min(updates.step, reached) - settled) / max(1, updates.step - settled)
-    account = _settle(
-        account,
-        updates.step_at,
-        now,
-        {Bucket.REPEATED_STEPS: repeated, Bucket.UNMEASURED: 1 - repeated},
-    )
+    shares = {Bucket.REPEATED_STEPS: repeated, Bucket.UNMEASURED: 1 - repeated}
+    account = _settle(account, updates.step_at, now, shares)
     return replace(account, later_step=(rank.generation, updates.step))
 
 
@@ -326,7 +293,9 @@ def _step_shares(
     ranks: tuple[RankReport, ...], settled: dict[int, StepTimes]
 ) -> dict[Bucket, float]:
     """Return how the ranks divided their time since ``settled``, as shares that add up to 1."""
-    pairs = [(r.times, settled.get(r.rank, StepTimes(0, 0.0))) for r in ranks if r.times]
+    pairs = [
+        (rank.times, settled.get(rank.rank, StepTimes(0, 0.0))) for rank in ranks if rank.times
+    ]
     pairs = [(new, old) for new, old in pairs if new.seconds > old.seconds]
     if not pairs:
         return {Bucket.PRODUCTIVE: 1.0}
@@ -353,36 +322,32 @@ def _step_shares(
 
 def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
     """Return the most likely bucket of the time that is not settled yet."""
-    if (
-        group.preparing
-        and group.generation.number < group.spec.first_generation
-        and not group.spec.follows_failure
-    ):
+    generation = group.generation.number
+    has_launched = generation >= group.spec.first_generation
+    if group.preparing and not has_launched and not group.spec.follows_failure:
         return Bucket.PREPARING
-    if group.result.outcome is Outcome.LOST or any(
-        incident.generation >= group.generation.number for incident in _interruptions(group)
-    ):
+    is_interrupted = any(incident.generation >= generation for incident in _interruptions(group))
+    if group.result.outcome is Outcome.LOST or is_interrupted:
         return Bucket.RECOVERY
-    ranks = [r for r in group.ranks if r.generation == group.generation.number]
-    if not ranks or account.generation < group.generation.number:
-        gap = _gap(group, account, group.generation.number)
+    ranks = [rank for rank in group.ranks if rank.generation == generation]
+    if not ranks or account.generation < generation:
+        gap = _gap(group, account, generation)
         if ranks and not group.progress.reports_steps and group.progress.counted_step is None:
             return Bucket.UNMEASURED
-        return (
-            Bucket.FIRST_STEP
-            if gap is Bucket.STARTUP and any(r.restored_at for r in ranks)
-            else gap
-        )
+        if gap is Bucket.STARTUP and any(rank.restored_at for rank in ranks):
+            return Bucket.FIRST_STEP
+        return gap
     if group.stage is not CoordinatorState.TRAINING:
         return Bucket.ENDING if group.stage in LAST_STAGES else Bucket.MOVING
     if group.later_stage:
         return Bucket.UNMEASURED
-    again = (
-        Bucket.REPEATED_STEPS
-        if group.progress.reports_steps or _follows_count(group, account)
-        else Bucket.UNMEASURED
-    )
-    stepping = again if account.step < account.best_step else Bucket.PRODUCTIVE
+    for rank in ranks:
+        if rank.phase in PHASES:
+            return PHASES[rank.phase]
     if account.step < _last_verification_step(group, account):
-        stepping = Bucket.VERIFICATION
-    return next((PHASES[r.phase] for r in ranks if r.phase in PHASES), stepping)
+        return Bucket.VERIFICATION
+    if account.step >= account.best_step:
+        return Bucket.PRODUCTIVE
+    if group.progress.reports_steps or _follows_count(group, account):
+        return Bucket.REPEATED_STEPS
+    return Bucket.UNMEASURED

@@ -10,7 +10,5 @@ PER_SECOND = 256  # heartbeats that a coordinator gets at most
 
 
 def heartbeat_s(nodes: int) -> float:
-    """Return the seconds between two heartbeats of an agent: 0.5 up to 128 nodes, and 4
-    with 1,024.
-    """
+    """Return the seconds between an agent's heartbeats: 0.5 up to 128 nodes, 4 with 1,024."""
     return max(SHORTEST_S, nodes / PER_SECOND)

@@ -1,9 +1,8 @@
 """PURE: ends an attempt so that its job returns to the queue, or waits at a rung of its sweep.
 
-    ranks pause inside run.step (``node_replacement``) -> SAVING
-        |-> CLOSING
-        `-> the state is not in storage: STOPPING, and the ranks restart in place
+    ranks pause inside run.step (``node_replacement``) -> SAVING -> CLOSING
 
+If the state is not in storage after SAVING, STOPPING follows, and the ranks restart in place.
 So the code after the script's loop never runs, and a preemption never costs a step.
 """
 
@@ -20,22 +19,22 @@ from workers.policy.shutdown import close_group
 
 
 def lacks_snapshot_memory(seen: GroupObservation) -> bool:
-    notes = (
+    reasons = (
         reason
-        for a in seen.agents
-        if a.status
-        for _, reason, text in a.status.notes
+        for agent in seen.agents
+        if agent.status
+        for _, reason, text in agent.status.notes
         if COPIES_BLOCK not in text
     )
-    return EventReason.SNAPSHOTS_DEGRADED in notes
+    return EventReason.SNAPSHOTS_DEGRADED in reasons
 
 
 def is_at_rung(group: Group) -> bool:
     """Return whether the ranks have reached the step at which their sweep compares them."""
     stop_at = group.spec.stop_at
-    return (
-        stop_at is not None and max((rank.step or 0 for rank in group.ranks), default=0) >= stop_at
-    )
+    if stop_at is None:
+        return False
+    return max((rank.step or 0 for rank in group.ranks), default=0) >= stop_at
 
 
 def refuse_early(group: Group, seen: GroupObservation, now: float) -> Group:
@@ -46,9 +45,9 @@ def refuse_early(group: Group, seen: GroupObservation, now: float) -> Group:
         return _refuse(group, now, "its last checkpoint could not be written")
     if group.checkpointing.restores is False:
         return _refuse(group, now, "its last checkpoint failed the restore test")
-    return (
-        _refuse(group, now, "its snapshots lack memory") if lacks_snapshot_memory(seen) else group
-    )
+    if lacks_snapshot_memory(seen):
+        return _refuse(group, now, "its snapshots lack memory")
+    return group
 
 
 def _refuse(group: Group, now: float, why: str) -> Group:
@@ -65,24 +64,22 @@ def save_and_vacate(group: Group, seen: GroupObservation, now: float) -> Transit
 
     Otherwise, or if the request was withdrawn, train on.
     """
-    last = save_final_checkpoint(group, seen, now) if group.may_hold_state else None
-    if isinstance(last, tuple):
-        return GroupDecision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
-    if (
-        last is None
-        and group.stored.checkpoints
-        and group.stored.checkpoints[-1].url in group.stored.damaged
-    ):
-        last = "its checkpoint was damaged when it was read back"
+    saving = save_final_checkpoint(group, seen, now) if group.may_hold_state else None
+    if isinstance(saving, tuple):
+        return GroupDecision(group, saving, "WritingFinalCheckpoint", now + REPEAT_S)
+    problem = saving
+    checkpoints = group.stored.checkpoints
+    if problem is None and checkpoints and checkpoints[-1].url in group.stored.damaged:
+        problem = "its checkpoint was damaged when it was read back"
     if is_at_rung(group):  # also without a checkpoint, because it would pause again after each step
-        unsaved = f"its newest state could not be saved: {last}" if last else ""
+        unsaved = f"its newest state could not be saved: {problem}" if problem else ""
         return close_group(group, now, Outcome.STOPPED, Reason.AT_RUNG, unsaved)
     if group.membership.vacate is not None and group.membership.should_vacate:
-        if last is None:
+        if problem is None:
             return close_group(
                 group, now, Outcome.STOPPED, Reason.PREEMPTED, group.membership.vacate.why
             )
-        group = _refuse(group, now, last)
+        group = _refuse(group, now, problem)
     return replace(
         group.go(CoordinatorState.STOPPING, now),
         checkpointing=group.checkpointing.without_last_tries(),
@@ -90,9 +87,7 @@ def save_and_vacate(group: Group, seen: GroupObservation, now: float) -> Transit
 
 
 def has_started_small(group: Group) -> bool:
-    """Return whether the attempt has fewer nodes than the job wants, and the script has not shown
-    yet that it allows that.
-    """
+    """Return whether the attempt lacks nodes, and the script has not shown that it allows that."""
     return group.first and len(group.spec.nodes) < group.spec.resources.nodes
 
 

@@ -1,8 +1,8 @@
 """PURE: decides what a coordinator does next.
 
-``decide`` returns the new state, actions, a reason and when to look again. Actions are idempotent
-and repeated until their effect is visible. A generation starts only when no process of an earlier
-one is left on any node. An outcome never changes.
+``decide_group`` returns the new state, actions, a reason and when to look again. Actions are
+idempotent and repeated until their effect is visible. A generation starts only when no process of
+an earlier one is left on any node. An outcome never changes.
 """
 
 from __future__ import annotations
@@ -130,111 +130,91 @@ REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are s
 PLACING_S = 600.0  # for agents to start; generous, because Ray reports dead ones at once
 PROBLEM_REPORTS_S = 60.0  # after one node reports a problem, wait this long for the others
 FILES_S = 60.0  # for nodes to report which of ``success.files`` exist
-# A request to save and end waits this long for the first snapshots of a new lineup.
+# A request to save and end waits this long for the first snapshots of new active nodes.
 SETTLE_S = 300.0
 SHORT_OUTAGE_S = 60.0  # a cancel stops waiting for them once the storage has been away for longer
 
 
 def decide_group(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     """Return what to do now. ``now`` is Unix time in seconds."""
-    turn: Transition
+    transition: Transition
     group, seen = follow_shutdowns(group, seen, now)
-    turn = update_membership(_record_observation(group, seen, now), seen, now)
-    turn, tasks = apply_task_results(update_copy_holder(turn, seen, now), seen, now)
-    turn, naming = compare_replicas(turn, seen, now)
+    transition = update_membership(_record_observation(group, seen, now), seen, now)
+    transition, tasks = apply_task_results(update_copy_holder(transition, seen, now), seen, now)
+    transition, naming = compare_replicas(transition, seen, now)
     tasks += naming
     seen = replace(seen, tasks=seen.tasks.union(tasks))
-    turn = judge_resume(turn, seen, now)
-    while isinstance(turn, Group):
-        turn = _decide_transition(turn, seen, now)
-    group, restarts = advance_rank_restarts(warn_if_interrupted(group, turn.group, now), now)
-    group = complete_incidents(
-        judge_resume(group, seen, now, is_over=group.stage is CoordinatorState.ENDED)
-    )
-    group, actions = decide_checkpointing(group, seen, now)
-    group, sending = direct_copies(group, seen, now)
-    actions += (*separate_replicas(group, seen), *sending)
+    transition = judge_resume(transition, seen, now)
+    while isinstance(transition, Group):
+        transition = _decide_transition(transition, seen, now)
+    group = warn_if_interrupted(group, transition.group, now)
+    group, restarts = advance_rank_restarts(group, now)
+    group = judge_resume(group, seen, now, is_over=group.stage is CoordinatorState.ENDED)
+    group = complete_incidents(group)
+    group, checkpoint_actions = decide_checkpointing(group, seen, now)
+    group, copy_actions = direct_copies(group, seen, now)
     actions = (
-        *turn.actions,
+        *transition.actions,
         *restarts,
         *tasks,
-        *actions,
+        *checkpoint_actions,
+        *separate_replicas(group, seen),
+        *copy_actions,
         *release_held(group, seen),
         *map(ReleaseNode, group.membership.retired),
     )
-    return replace(turn, group=update_time_account(group, now), actions=actions)
+    return replace(transition, group=update_time_account(group, now), actions=actions)
 
 
 def _decide_transition(group: Group, seen: GroupObservation, now: float) -> Transition:
-    if (
-        seen.end is not None
-        and group.end != seen.end
-        and group.stage not in (CoordinatorState.CLOSING, CoordinatorState.ENDED)
-        and not _end_must_wait(group, seen, now)
-    ):
+    has_new_request = seen.end is not None and group.end != seen.end
+    is_closed = group.stage in (CoordinatorState.CLOSING, CoordinatorState.ENDED)
+    if has_new_request and not is_closed and not _end_must_wait(group, seen, now):
         group = replace(group, end=seen.end)
     diverged = handle_divergence(group, seen, now)
     if diverged is not None:
         return diverged
-    if (
-        group.stage is CoordinatorState.FINISHING
-        and (repair := repair_replicas(group, now)) is not None
-    ):
-        return repair
+    if group.stage is CoordinatorState.FINISHING:
+        repair = repair_replicas(group, now)
+        if repair is not None:
+            return repair
     if group.end is not None and (group.stage in _ENDS_AT_ONCE or is_awaiting_state(group, seen)):
         group = end_idle_group(group, now)
-    if (
-        group.membership.should_vacate
-        and group.stage in _BETWEEN_GENERATIONS
-        and not _is_state_on_its_way(group)
-    ):
+    is_idle = group.stage in _BETWEEN_GENERATIONS
+    if group.membership.should_vacate and is_idle and not _is_state_on_its_way(group):
         group = group.go(CoordinatorState.SAVING, now)
     if must_save_now(group, seen, now):
         group = group.stop_training(CoordinatorState.SAVING, now)
     if group.membership.lost and group.stage in _BETWEEN_GENERATIONS:
         return handle_lost_nodes(group, seen, now)
-    if group.stage in (
-        CoordinatorState.WARMING,
-        CoordinatorState.LAUNCHING,
-        CoordinatorState.TRAINING,
-    ) and (crash := judge_launcher_crash(group, seen, now)):
-        return (
-            handle_unready_nodes(group, seen, now, crash)
-            if group.stage is CoordinatorState.WARMING
-            else handle_failure(group, now, crash)
-        )
+    crash = judge_launcher_crash(group, seen, now) if group.stage in _USES_LAUNCHERS else None
+    if crash is not None:
+        if group.stage is CoordinatorState.WARMING:
+            return handle_unready_nodes(group, seen, now, crash)
+        return handle_failure(group, now, crash)
     return await_storage(group, seen, now) or _HANDLERS[group.stage](group, seen, now)
 
 
 def _is_state_on_its_way(group: Group) -> bool:
-    """Return whether a new lineup must get the state before that can be saved."""
+    """Return whether new active nodes must get the state before that can be saved."""
     return group.membership.is_untried and not (group.depends_on_holder and group.membership.lost)
 
 
 def _end_must_wait(group: Group, seen: GroupObservation, now: float) -> bool:
-    """Return whether a request to save and end must wait, because the state is still on its way to
-    the nodes that train.
-    """
-    is_cancel = seen.end is not None and not seen.end.will_resume
-    if (
-        is_cancel
-        and group.storage_wait is not None
-        and now - group.storage_wait.since > SHORT_OUTAGE_S
-    ):
+    """Return whether a request to save and end must wait until the active nodes have the state."""
+    request = seen.end
+    if request is None:
         return False
-    if (
-        is_cancel
-        and group.membership.lost
-        and not group.membership.spares
-        and choose_active_nodes(group, now) is None
-    ):
-        return False  # a cancelled job gets no more nodes
-    changing = (
-        group.fetching
-        or group.membership.is_untried
-        or bool(group.membership.lost and group.membership.spares)
-    )
-    return seen.end is not None and seen.end.save and changing and now - seen.end.at < SETTLE_S
+    membership = group.membership
+    is_cancel = not request.will_resume
+    if is_cancel:
+        if group.storage_wait is not None and now - group.storage_wait.since > SHORT_OUTAGE_S:
+            return False
+        if membership.lost and not membership.spares and choose_active_nodes(group, now) is None:
+            return False  # a cancelled job gets no more nodes
+    has_replacement = bool(membership.lost and membership.spares)
+    is_changing = group.fetching or membership.is_untried or has_replacement
+    return request.save and is_changing and now - request.at < SETTLE_S
 
 
 def is_known_cleaning(group: Group, note: AgentEvent, now: float) -> bool:
@@ -243,30 +223,25 @@ def is_known_cleaning(group: Group, note: AgentEvent, now: float) -> bool:
     return note.reason == EventReason.FOLDERS_CLEANED and note.reason in recent
 
 
+def _is_recorded(group: Group, note: AgentEvent) -> bool:
+    content = (note.reason, note.text, note.rank)
+    return any((event.reason, event.message, event.rank) == content for event in group.log.events)
+
+
 def _record_observation(group: Group, seen: GroupObservation, now: float) -> Group:
     """Record notes as events, and keep the newest rank reports and the best step."""
     group = replace(group, since=group.since + seen.lapse_s, fence=max(group.fence, seen.fence))
     for note in seen.notes:
         if is_needless_jump(group, note) or is_known_cleaning(group, note, now):
             continue
-        if not (
-            note.again
-            and any(
-                (e.reason, e.message, e.rank) == (note.reason, note.text, note.rank)
-                for e in group.log.events
-            )
-        ):
+        if not (note.again and _is_recorded(group, note)):
             group = group.with_event(now, note.reason, note.text, note.rank, note.generation)
     group = remember_last_step(group, seen.last_step)
     group = set_preparing(group, _describe_preparation(group, seen), now)
     if group.spec.roles:
-        group = replace(
-            group,
-            serving=tuple(
-                mark_ended_if_raised(r, now) for r in list_rank_reports(group, seen, serving=True)
-            )
-            or group.serving,
-        )
+        reports = list_rank_reports(group, seen, serving=True)
+        serving = tuple(mark_ended_if_raised(rank, now) for rank in reports)
+        group = replace(group, serving=serving or group.serving)
     ranks = list_rank_reports(group, seen)
     if not ranks:
         return group
@@ -276,40 +251,40 @@ def _record_observation(group: Group, seen: GroupObservation, now: float) -> Gro
         ranks = list_rank_reports(switched, seen)
     group = remember_start(finish_rollback(replace(group, ranks=ranks)), now)
     group = settle_errors(report_nonfinite(group, ranks, now), now)
-    steps = [r.step for r in ranks if r.step and not r.counted]
+    steps = [rank.step for rank in ranks if rank.step and not rank.counted]
     best = max([*steps, group.progress.best_step or 0]) or None
-    longest = max(
-        [
-            group.progress.longest_pause,
-            *(r.longest_pause for r in ranks if r.longest_pause is not None),
-        ]
-    )
+    pauses = [rank.longest_pause for rank in ranks if rank.longest_pause is not None]
+    longest = max([group.progress.longest_pause, *pauses])
     group = remember_counted(group, ranks).with_progress(best_step=best, longest_pause=longest)
     return remember_protection(remember_later_stage(group, now), now)
 
 
 def _describe_preparation(group: Group, seen: GroupObservation) -> str:
-    busy = [(a.index, a.status.preparing) for a in seen.agents if a.status and a.status.preparing]
+    busy = [
+        (agent.index, agent.status.preparing)
+        for agent in seen.agents
+        if agent.status and agent.status.preparing
+    ]
     if not busy:
         return ""
-    others = (
-        f", and {len(busy) - 1} more node{'s are' if len(busy) > 2 else ' is'} not ready either"
-        if len(busy) > 1
-        else ""
-    )
-    return f"node {group.place(busy[0][0]).label} is {busy[0][1]}{others}"
+    index, activity = busy[0]
+    text = f"node {group.place(index).label} is {activity}"
+    others = len(busy) - 1
+    if not others:
+        return text
+    nodes_are = "node is" if others == 1 else "nodes are"
+    return f"{text}, and {others} more {nodes_are} not ready either"
 
 
 def _decide_placing(group: Group, seen: GroupObservation, now: float) -> Transition:
-    if all(a.status is not None and a.missing_since is None for a in seen.agents):
+    silent = [
+        agent for agent in seen.agents if agent.status is None or agent.missing_since is not None
+    ]
+    if not silent:
         return group.go(CoordinatorState.WARMING, now)
     if now - group.since > PLACING_S:
-        silent = format_node_names(
-            group, [a for a in seen.agents if a.status is None or a.missing_since is not None]
-        )
-        text = (
-            f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: {silent}"
-        )
+        names = format_node_names(group, silent)
+        text = f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: {names}"
         return lose_group(group, now, Reason.START_TIMEOUT, text)
     return GroupDecision(group, (), "WaitingForAgents", group.since + PLACING_S)
 
@@ -317,21 +292,17 @@ def _decide_placing(group: Group, seen: GroupObservation, now: float) -> Transit
 def _decide_warming(group: Group, seen: GroupObservation, now: float) -> Transition:
     gone = list_lost_agents(seen, now)
     if gone and now - group.since > AGENT_RETURN_S:
-        return lose_group(
-            group,
-            now,
-            Reason.NODE_LOST,
-            f"the agent on node {group.place(gone[0].index).label} was lost",
-        )
+        text = f"the agent on node {group.place(gone[0].index).label} was lost"
+        return lose_group(group, now, Reason.NODE_LOST, text)
     problem = judge_start_problem(group, seen, now)
     all_reported = all(
-        a.status is not None and (a.status.ready or a.status.problem) for a in seen.agents
+        agent.status is not None and (agent.status.ready or agent.status.problem)
+        for agent in seen.agents
     )
-    if problem is not None and (
-        all_reported or problem.kind == FailureClass.USER or now - group.since > PROBLEM_REPORTS_S
-    ):
+    is_late = now - group.since > PROBLEM_REPORTS_S
+    if problem is not None and (all_reported or problem.kind == FailureClass.USER or is_late):
         return handle_unready_nodes(group, seen, now, problem)
-    if not gone and all(a.status is not None and a.status.ready for a in seen.agents):
+    if not gone and all(agent.status is not None and agent.status.ready for agent in seen.agents):
         return _start_generation(group, seen, now)
     if not gone and now - group.since > group.spec.ready_s:
         return handle_unready_nodes(group, seen, now, start_timeout_verdict(group, now))
@@ -343,45 +314,36 @@ def _start_generation(group: Group, seen: GroupObservation, now: float) -> Group
 
     It begins by locating the state to restore.
     """
-    incarnations = {a.index: a.status.incarnation for a in seen.agents if a.status}
+    incarnations = {agent.index: agent.status.incarnation for agent in seen.agents if agent.status}
     return replace(group.go(CoordinatorState.LOCATING, now), incarnations=incarnations)
 
 
 def _decide_launching(group: Group, seen: GroupObservation, now: float) -> Transition:
     assert group.restore is not None
-    disturbed = find_node_failure(group, seen, now)
-    if disturbed is not None:
-        return handle_failure(group, now, disturbed)
-    if all(a.status and a.status.generation == group.generation.number for a in seen.agents):
+    node_failure = find_node_failure(group, seen, now)
+    if node_failure is not None:
+        return handle_failure(group, now, node_failure)
+    generation = group.generation.number
+    if all(agent.status and agent.status.generation == generation for agent in seen.agents):
         return group.go(CoordinatorState.TRAINING, now)
     problem = judge_start_problem(group, seen, now)
     if problem is not None:
         return handle_failure(group, now, problem)
-    if now - group.since > LAUNCH_S + group.spec.timeouts.prepare_s * is_copying_files(seen):
+    copying_s = group.spec.timeouts.prepare_s if is_copying_files(seen) else 0.0
+    if now - group.since > LAUNCH_S + copying_s:
         return handle_failure(group, now, launch_timeout_verdict(now))
-    await_step = (
-        max(
-            group.progress.best_step or group.progress.counted_step or 0, group.restore.reached_step
-        )
-        + 1
-    )
-    return GroupDecision(
-        group,
-        (LaunchGeneration(group.generation.number, group.restore, await_step),),
-        "Launching",
-        now + REPEAT_S,
-    )
+    best_step = group.progress.best_step or group.progress.counted_step or 0
+    await_step = max(best_step, group.restore.reached_step) + 1
+    launch = LaunchGeneration(generation, group.restore, await_step)
+    return GroupDecision(group, (launch,), "Launching", now + REPEAT_S)
 
 
 def _decide_training(group: Group, seen: GroupObservation, now: float) -> Transition:
-    ranks = tuple(mark_ended_if_raised(r, now) for r in list_rank_reports(group, seen))
+    ranks = tuple(mark_ended_if_raised(rank, now) for rank in list_rank_reports(group, seen))
     end = group.end
-    if end is not None and any(r.ended_at is None for r in ranks):
-        group = group.with_event(
-            now,
-            EventReason.ENDING,
-            f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s",
-        ).go(CoordinatorState.ENDING, now)
+    if end is not None and any(rank.ended_at is None for rank in ranks):
+        text = f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s"
+        group = group.with_event(now, EventReason.ENDING, text).go(CoordinatorState.ENDING, now)
         return GroupDecision(
             group, (TerminateRanks(group.generation.number),), "EndRequested", now + end.grace_s
         )
@@ -392,33 +354,35 @@ def _decide_training(group: Group, seen: GroupObservation, now: float) -> Transi
     if repair is not None:
         return repair
     judged = (*ranks, *list_needed_serving_ranks(group, ranks))
-    disturbed = find_node_failure(group, seen, now)
+    node_failure = find_node_failure(group, seen, now)
     verdict = judge_failure(judged)
-    if disturbed is not None and (
-        verdict is None or all(is_secondary_failure(r) for r in judged if has_failed(r))
-    ):
-        return handle_failure(group, now, with_witnesses(disturbed, group, seen))
+    failed = (rank for rank in judged if has_failed(rank))
+    if node_failure is not None and (verdict is None or all(map(is_secondary_failure, failed))):
+        return handle_failure(group, now, with_witnesses(node_failure, group, seen))
     moving = finish_move(group, seen, ranks, now)
     if moving is not None:
         return moving
-    if verdict is not None:
-        if has_only_secondary_failures(judged) and now < (
-            until := _cause_known_at(seen, verdict.at)
-        ):
+    if verdict is None:
+        return _decide_without_failure(group, seen, ranks, now)
+    if has_only_secondary_failures(judged):
+        until = _cause_known_at(seen, verdict.at)
+        if now < until:
             return GroupDecision(group, (), "WaitingForCulprit", until)
-        excused = blame_storage(group, seen, now, verdict)
-        return excused or restart_after_failure(
-            group, ranks, now, blame_checkpoint(verdict, seen, ranks, group.history.failures)
-        )
-    all_exited = len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks)
-    if (
-        has_started_small(group)
-        and not all(r.elastic for r in ranks)
-        and (all_exited or (training_since(group, ranks, now) or math.inf) <= now)
-    ):
-        return end_undersized_group(
-            group, now, "its script does not allow that; see `elastic` in `run.restore`"
-        )
+    excused = blame_storage(group, seen, now, verdict)
+    if excused is not None:
+        return excused
+    verdict = blame_checkpoint(verdict, seen, ranks, group.history.failures)
+    return restart_after_failure(group, ranks, now, verdict)
+
+
+def _decide_without_failure(
+    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+) -> Transition:
+    all_exited = len(ranks) == group.spec.world_size and all(rank.exit_code == 0 for rank in ranks)
+    is_undersized = has_started_small(group) and not all(rank.elastic for rank in ranks)
+    if is_undersized and (all_exited or (training_since(group, ranks, now) or math.inf) <= now):
+        why = "its script does not allow that; see `elastic` in `run.restore`"
+        return end_undersized_group(group, now, why)
     if all_exited:
         return _handle_clean_exit(group, seen, ranks, now)
     if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:
@@ -435,35 +399,25 @@ def _watch_progress(
         excused = blame_storage(group, seen, now, hang.verdict)
         if excused is not None:
             return excused
-        return (
-            handle_failure(hang.group, now, hang.verdict)
-            if hang.all_ranks
-            else restart_after_failure(hang.group, ranks, now, hang.verdict)
-        )
+        if hang.all_ranks:
+            return handle_failure(hang.group, now, hang.verdict)
+        return restart_after_failure(hang.group, ranks, now, hang.verdict)
     group = hang.group
-    freed: tuple[CoordinatorAction, ...] = (
-        (UnstageCheckpoints(),)
-        if any(a.status and a.status.staged for a in seen.agents) and can_unstage(group, ranks)
-        else ()
-    )
+    actions: tuple[CoordinatorAction, ...] = hang.actions
+    has_staged = any(agent.status and agent.status.staged for agent in seen.agents)
+    if has_staged and can_unstage(group, ranks):
+        actions = (UnstageCheckpoints(), *actions)
     if not group.generation.training:
         ready_at = training_since(group, ranks, now)
         if ready_at is not None and ready_at <= now:
             group = mark_training(group, ranks, now)
         elif not has_own_progress(group, seen):
-            look_again_at = min(
-                t for t in (ready_at, hang.look_again_at, now + 60.0) if t is not None
-            )
-            return GroupDecision(
-                group, (*freed, *hang.actions), "WaitingForFirstStep", look_again_at
-            )
+            times = (ready_at, hang.look_again_at, now + 60.0)
+            look_again_at = min(time for time in times if time is not None)
+            return GroupDecision(group, actions, "WaitingForFirstStep", look_again_at)
     group, move = begin_move(group, seen, ranks, now)
-    return GroupDecision(
-        group,
-        (*freed, *hang.actions, *move),
-        "Examining" if hang.actions else "Training",
-        hang.look_again_at,
-    )
+    reason = "Examining" if hang.actions else "Training"
+    return GroupDecision(group, (*actions, *move), reason, hang.look_again_at)
 
 
 def _cause_known_at(seen: GroupObservation, failed_at: float) -> float:
@@ -471,10 +425,10 @@ def _cause_known_at(seen: GroupObservation, failed_at: float) -> float:
 
     If an agent has not responded since the failure, its node may be lost.
     """
-    unheard = any(a.heard_at is not None and a.heard_at < failed_at for a in seen.agents)
-    return failed_at + (
-        AGENT_LOST_S + heartbeat_s(len(seen.agents)) - SHORTEST_S if unheard else REAL_CAUSE_S
-    )
+    wait_s = REAL_CAUSE_S
+    if any(agent.heard_at is not None and agent.heard_at < failed_at for agent in seen.agents):
+        wait_s = AGENT_LOST_S + heartbeat_s(len(seen.agents)) - SHORTEST_S
+    return failed_at + wait_s
 
 
 def _handle_clean_exit(
@@ -485,24 +439,18 @@ def _handle_clean_exit(
     if problem:
         return abandon_repeat(group, now, problem)
     spec = group.spec
-    looked = [
-        a.status.missing_files
-        for a in seen.agents
-        if a.status and a.status.missing_files is not None
+    answers = [
+        agent.status.missing_files
+        for agent in seen.agents
+        if agent.status and agent.status.missing_files is not None
     ]
-    missing = tuple(f for f in spec.success.files if all(f in names for names in looked))
-    unknown = missing and len(looked) < spec.training_nodes
-    if (
-        unknown
-        and now - max(r.ended_at or now for r in ranks) <= FILES_S
-        and not list_lost_agents(seen, now)
-    ):
-        return GroupDecision(group, (), "LookingForFiles", now + REPEAT_S)
-    unfinished = (
-        judge_unseen_files(missing, now)
-        if unknown
-        else judge_success(ranks, spec.success.steps, missing, now)
-    )
+    missing = tuple(name for name in spec.success.files if all(name in names for names in answers))
+    if missing and len(answers) < spec.training_nodes:
+        ended_at = max(rank.ended_at or now for rank in ranks)
+        if now - ended_at <= FILES_S and not list_lost_agents(seen, now):
+            return GroupDecision(group, (), "LookingForFiles", now + REPEAT_S)
+        return handle_failure(group, now, judge_unseen_files(missing, now))
+    unfinished = judge_success(ranks, spec.success.steps, missing, now)
     if unfinished is not None:
         return handle_failure(group, now, unfinished)
     if not group.generation.training:
@@ -524,19 +472,15 @@ def _decide_stopping(group: Group, seen: GroupObservation, now: float) -> Transi
         )
         return lose_group(group, now, Reason.NODE_LOST, text)
     if gone or not are_all_ranks_stopped(seen):
-        stuck = [pid for a in seen.agents if a.status for pid in a.status.stuck]
+        stuck = [pid for agent in seen.agents if agent.status for pid in agent.status.stuck]
         if stuck and now - group.since > AGENT_RETURN_S:
-            return lose_group(
-                group,
-                now,
-                Reason.PROCESSES_STUCK,
-                f"processes {stuck} survived SIGKILL. Restart their node",
-            )
+            text = f"processes {stuck} survived SIGKILL. Restart their node"
+            return lose_group(group, now, Reason.PROCESSES_STUCK, text)
         return stop_ranks(group, seen, now)
     # Agents give up if storage stalls, and a shutdown soon ends the group.
     if is_copying_files(seen) or would_strand_files(group, seen):
         return GroupDecision(group, (), "CopyingFiles", now + REPEAT_S)
-    # It heals, or one of its nodes soon counts as lost.
+    # A broken link heals, or one of its nodes soon counts as lost.
     if list_link_failures(seen, now) and now - group.since < AGENT_RETURN_S:
         return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
     if needs_node_change(group, now):
@@ -547,7 +491,7 @@ def _decide_stopping(group: Group, seen: GroupObservation, now: float) -> Transi
         # A pause must not use up the time in which a lost agent may return.
         group = replace(group, since=group.history.not_before)
         return GroupDecision(group, (), "BackingOff", group.history.not_before)
-    if not all(a.status and a.status.ready for a in seen.agents):
+    if not all(agent.status and agent.status.ready for agent in seen.agents):
         return group.go(CoordinatorState.WARMING, now)
     return _start_generation(group, seen, now)
 
@@ -571,6 +515,7 @@ _BETWEEN_GENERATIONS = frozenset(
     }
 )
 _ENDS_AT_ONCE = _BETWEEN_GENERATIONS | {CoordinatorState.LAUNCHING}
+_USES_LAUNCHERS = (CoordinatorState.WARMING, CoordinatorState.LAUNCHING, CoordinatorState.TRAINING)
 _HANDLERS: Mapping[CoordinatorState, Callable[[Group, GroupObservation, float], Transition]] = {
     CoordinatorState.PLACING: _decide_placing,
     CoordinatorState.WARMING: _decide_warming,

@@ -42,53 +42,47 @@ STOP_LIMIT_S = 120.0  # after this, removing the group must end the ranks
 
 def finish_group(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     group = settle_errors(group, now, has_finished=True)
-    last = save_final_checkpoint(group, seen, now)
-    if isinstance(last, tuple):
-        return GroupDecision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
-    if last is not None:
-        message = (
-            f"all ranks exited with code 0, but the final checkpoint could not be written: {last}"
-        )
-        outcome = Outcome.SUCCEEDED
-        reason = Reason.COMPLETED
-        # The wait was cut short, so the last steps must run again.
-        if group.storage_wait is not None:
-            outcome, reason = (
-                (Outcome.STOPPED, Reason.STOPPED)
-                if group.end
-                else (Outcome.LOST, Reason.STORAGE_UNAVAILABLE)
-            )
-        return close_group(_mark_unsaved(group, now, last), now, outcome, reason, message)
-    checked = group.spec.success.steps or group.spec.success.files or group.spec.outputs
-    if (
-        FRAMEWORKS[group.spec.framework].base
-        and not group.progress.reports_steps
-        and not group.protection.has_stepped_down
-    ):
-        group = group.with_event(
-            now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(group.spec.framework)
-        )
-    elif (
-        group.progress.best_step is None
-        and group.progress.counted_step is None
-        and not group.stored.checkpoints
-        and not checked
-    ):
+    saving = save_final_checkpoint(group, seen, now)
+    if isinstance(saving, tuple):
+        return GroupDecision(group, saving, "WritingFinalCheckpoint", now + REPEAT_S)
+    if saving is not None:
+        return _finish_unsaved(group, now, why=saving)
+    group = _warn_of_missing_steps(group, now)
+    group = _warn_of_final_nan(group, now)
+    if group.spec.world_size == 1:
+        message = f"the {group.spec.role_of(0) or 'rank'} exited with code 0"
+    else:
+        message = f"all {group.spec.world_size} ranks exited with code 0"
+    message += _no_step_remark(group)
+    return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message)
+
+
+def _finish_unsaved(group: Group, now: float, why: str) -> GroupDecision:
+    message = f"all ranks exited with code 0, but the final checkpoint could not be written: {why}"
+    group = _mark_unsaved(group, now, why)
+    if group.storage_wait is None:
+        return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message)
+    # The wait was cut short, so the last steps must run again.
+    if group.end:
+        return close_group(group, now, Outcome.STOPPED, Reason.STOPPED, message)
+    return close_group(group, now, Outcome.LOST, Reason.STORAGE_UNAVAILABLE, message)
+
+
+def _warn_of_missing_steps(group: Group, now: float) -> Group:
+    spec = group.spec
+    progress = group.progress
+    saw_trainer = progress.reports_steps or group.protection.has_stepped_down
+    if FRAMEWORKS[spec.framework].base and not saw_trainer:
+        return group.with_event(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(spec.framework))
+    has_steps = progress.best_step is not None or progress.counted_step is not None
+    checks_results = spec.success.steps or spec.success.files or spec.outputs
+    if not (has_steps or group.stored.checkpoints or checks_results):
         text = (
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. "
             "Set `outputs` in the spec to check results"
         )
         group = group.with_event(now, EventReason.FINISHED_WITHOUT_PROGRESS, text)
-    only = group.spec.role_of(0) or "rank"
-    message = (
-        f"the {only} exited with code 0"
-        if group.spec.world_size == 1
-        else f"all {group.spec.world_size} ranks exited with code 0"
-    )
-    group = _warn_of_final_nan(group, now)
-    return close_group(
-        group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message + _no_step_remark(group)
-    )
+    return group
 
 
 def _warn_of_final_nan(group: Group, now: float) -> Group:
@@ -96,12 +90,10 @@ def _warn_of_final_nan(group: Group, now: float) -> Group:
 
     A study's trial reports NaN as its result.
     """
-    rank = next(
-        (rank for rank in group.ranks if (rank.nonfinite_since or 0) > (rank.finite_step or 0)),
-        None,
-    )
-    if rank is None or group.spec.trial:
+    ranks = [rank for rank in group.ranks if (rank.nonfinite_since or 0) > (rank.finite_step or 0)]
+    if not ranks or group.spec.trial:
         return group
+    rank = ranks[0]
     names = ", ".join(name for name, _ in rank.nonfinite)
     text = (
         f"rank {rank.rank} reported NaN or infinite values of {names} from step "
@@ -114,12 +106,9 @@ def _warn_of_final_nan(group: Group, now: float) -> Group:
 def _no_step_remark(group: Group) -> str:
     """Return a remark if a job that started from another job's checkpoint made no step."""
     origin = group.spec.origin
-    if (
-        origin is None
-        or group.restore is None
-        or any((r.step or 0) > origin.step for r in group.ranks)
-        or group.restore.step != origin.step
-    ):
+    if origin is None or group.restore is None or group.restore.step != origin.step:
+        return ""
+    if any((rank.step or 0) > origin.step for rank in group.ranks):
         return ""
     return f"; it started from step {origin.step} and made no new step"
 
@@ -137,9 +126,8 @@ def end_idle_group(group: Group, now: float) -> Group:
     """
     assert group.end is not None
     if group.end.save and group.may_hold_state:
-        return group.with_event(
-            now, EventReason.ENDING, "the job was not training; its newest state is being saved"
-        ).go(CoordinatorState.SAVING, now)
+        text = "the job was not training; its newest state is being saved"
+        return group.with_event(now, EventReason.ENDING, text).go(CoordinatorState.SAVING, now)
     group = group.with_event(
         now, EventReason.ENDING, "the job was not training, so it ends at once"
     )
@@ -148,11 +136,12 @@ def end_idle_group(group: Group, now: float) -> Group:
 
 def decide_saving(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     """End the ranks, then write their newest snapshots to storage."""
-    last = save_final_checkpoint(group, seen, now) if group.end is None or group.end.save else None
-    if isinstance(last, tuple):
-        return GroupDecision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
-    if last is not None:
-        group = _mark_unsaved(group, now, last)
+    if group.end is None or group.end.save:
+        saving = save_final_checkpoint(group, seen, now)
+        if isinstance(saving, tuple):
+            return GroupDecision(group, saving, "WritingFinalCheckpoint", now + REPEAT_S)
+        if saving is not None:
+            group = _mark_unsaved(group, now, why=saving)
     if group.result.outcome is not None:
         return close_group(
             group, now, group.result.outcome, Reason(group.result.reason), group.result.message
@@ -165,81 +154,65 @@ def end_after_failure(
 ) -> GroupDecision:
     """End the group after a failure, and save its newest state first."""
     closed = close_group(group, now, outcome, reason, message)
-    return (
-        replace(closed, group=closed.group.go(CoordinatorState.SAVING, now))
-        if group.may_hold_state
-        else closed
-    )
+    if group.may_hold_state:
+        return replace(closed, group=closed.group.go(CoordinatorState.SAVING, now))
+    return closed
 
 
 def decide_ending(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
-    asked = group.end
-    assert asked is not None
+    request = group.end
+    assert request is not None
     ranks = list_rank_reports(group, seen)
-    all_ended = len(ranks) == group.spec.world_size and all(r.ended_at is not None for r in ranks)
-    if all_ended or now >= group.since + asked.grace_s:
-        if all_ended:
-            group = group.with_event(
-                now,
-                EventReason.ENDING,
-                f"all ranks exited within the grace period of {asked.grace_s:g} s",
-            )
-        else:
-            text = f"ranks still ran after the grace period of {asked.grace_s:g} s; sent SIGKILL"
-            group = group.with_event(now, EventReason.ENDING, text + _dead_rank_remark(ranks))
-        if asked.save and group.may_hold_state:
-            return decide_saving(group.go(CoordinatorState.SAVING, now), seen, now)
-        return close_group(
-            _report_unsaved(group, ranks, now), now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST
-        )
-    return GroupDecision(
-        group,
-        (TerminateRanks(group.generation.number),),
-        "GraceRunning",
-        min(now + REPEAT_S, group.since + asked.grace_s),
-    )
+    is_running = any(rank.ended_at is None for rank in ranks)
+    all_ended = len(ranks) == group.spec.world_size and not is_running
+    deadline = group.since + request.grace_s
+    if not all_ended and now < deadline:
+        terminate = TerminateRanks(group.generation.number)
+        return GroupDecision(group, (terminate,), "GraceRunning", min(now + REPEAT_S, deadline))
+    if all_ended:
+        text = f"all ranks exited within the grace period of {request.grace_s:g} s"
+    else:
+        text = f"ranks still ran after the grace period of {request.grace_s:g} s; sent SIGKILL"
+        text += _dead_rank_remark(ranks)
+    group = group.with_event(now, EventReason.ENDING, text)
+    if request.save and group.may_hold_state:
+        return decide_saving(group.go(CoordinatorState.SAVING, now), seen, now)
+    group = _report_unsaved(group, ranks, now)
+    return close_group(group, now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
 
 
 def _dead_rank_remark(ranks: tuple[RankReport, ...]) -> str:
-    """Name a rank that crashed during the grace period, because the others may have
-    waited for it.
-    """
-    crashed = (
-        r
-        for r in ranks
-        if r.ended_at is not None and r.exit_code != 0 and r.signal != signal.SIGTERM
-    )
-    first = next(crashed, None)
-    if first is None:
-        return ""
-    how = (
-        f"exited with code {first.exit_code}"
-        if first.signal is None
-        else f"died of signal {first.signal}"
-    )
-    return f". They may have waited for rank {first.rank}, which had {how}"
+    """Name a rank that crashed in the grace period, because others may have waited for it."""
+    for rank in ranks:
+        if rank.ended_at is None or rank.exit_code == 0 or rank.signal == signal.SIGTERM:
+            continue
+        if rank.signal is None:
+            how = f"exited with code {rank.exit_code}"
+        else:
+            how = f"died of signal {rank.signal}"
+        return f". They may have waited for rank {rank.rank}, which had {how}"
+    return ""
+
+
+def _has_saved(rank: RankReport) -> bool:
+    return rank.phase is RankPhase.DONE if rank.reports_steps else rank.exit_code == 0
 
 
 def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
     """Record an event for ranks that did not save their newest step after SIGTERM."""
-    unsaved = [
-        r for r in ranks if (r.phase is not RankPhase.DONE if r.reports_steps else r.exit_code != 0)
-    ]
+    unsaved = [rank for rank in ranks if not _has_saved(rank)]
     if not unsaved:
         return group
     first = unsaved[0]
-    where = (
-        f"rank {first.rank} was at step {first.step or 0}, phase {first.phase}"
-        if first.reports_steps
-        else "the script reports no steps"
-    )
-    kept = (
-        f"the newest checkpoint has step {group.checkpoint_step}"
-        if group.checkpoint_step
-        else "there is no checkpoint"
-    )
-    names = ", ".join(str(r.rank) for r in unsaved[:8])
-    how = "ended without saving" if first.reports_steps else "ended by a signal or with an error"
+    if first.reports_steps:
+        how = "ended without saving"
+        where = f"rank {first.rank} was at step {first.step or 0}, phase {first.phase}"
+    else:
+        how = "ended by a signal or with an error"
+        where = "the script reports no steps"
+    step = group.checkpoint_step
+    kept = f"the newest checkpoint has step {step}" if step else "there is no checkpoint"
+    names = ", ".join(str(rank.rank) for rank in unsaved[:8])
     text = f"rank{'' if len(unsaved) == 1 else 's'} {names} {how}: {where}; {kept}"
     return group.with_event(now, EventReason.ENDING, text, first.rank)
 
@@ -255,9 +228,9 @@ def lose_group(
         reason in (Reason.CANNOT_START, Reason.START_TIMEOUT)
         and group.stage is not CoordinatorState.PLACING
     )
-    # Otherwise storage has the newest state.
-    saves |= cannot_start or (reason in AFTER_WAITING and not group.first)
-    return (end_after_failure if saves else close_group)(group, now, Outcome.LOST, reason, message)
+    if saves or cannot_start or (reason in AFTER_WAITING and not group.first):
+        return end_after_failure(group, now, Outcome.LOST, reason, message)
+    return close_group(group, now, Outcome.LOST, reason, message)  # storage has the newest state
 
 
 def close_group(
@@ -268,53 +241,42 @@ def close_group(
 
 
 def _keeps_files(group: Group, seen: GroupObservation, now: float) -> bool:
-    """Return whether the group stays for files of the script that an object store has not accepted
-    yet.
-    """
+    """Return whether the group stays until an object store accepts the script's files."""
     request = seen.end or group.end
     is_urgent = group.membership.vacate is not None and group.membership.vacate.urgent
     has_time = any(now < shutdown.deadline for shutdown in seen.shutdowns.values())
     if (request is not None and not request.will_resume) or (is_urgent and not has_time):
         return False
-    return any(
-        a.status and a.status.retries_files and a.missing_since is None and not a.node_lost
-        for a in seen.agents
-    )
+    retrying = (agent for agent in seen.agents if agent.status and agent.status.retries_files)
+    return any(agent.missing_since is None and not agent.node_lost for agent in retrying)
 
 
 def decide_closing(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
+    stop = (StopRanks(group.generation.number),)
     if _keeps_files(group, seen, now):
         problem = find_storage_problem(group, seen, needs_writes=True)
         waiting = group if problem is None else group.waiting_for_storage(now, problem)
-        return GroupDecision(
-            waiting, (StopRanks(group.generation.number),), "WaitingForStorage", now + REPEAT_S
-        )
+        return GroupDecision(waiting, stop, "WaitingForStorage", now + REPEAT_S)
     group = replace(group, storage_wait=None)
-    gone = {a.index for a in list_lost_agents(seen, now)}
-    present = [a for a in seen.agents if a.status is not None and a.index not in gone]
-    # Else the final checkpoint has waited already.
-    patient = now - group.since <= AGENT_RETURN_S and group.result.unsaved is None
-    if is_copying_files(seen) and now - group.since <= FINAL_SAVE_S:
-        return GroupDecision(
-            group, (StopRanks(group.generation.number),), "CopyingFiles", now + REPEAT_S
-        )
-    late = now - group.since > STOP_LIMIT_S
-    if late or all(
-        a.status and (a.status.stopped or (a.status.stuck and not patient)) for a in present
-    ):
+    waited_s = now - group.since
+    if is_copying_files(seen) and waited_s <= FINAL_SAVE_S:
+        return GroupDecision(group, stop, "CopyingFiles", now + REPEAT_S)
+    gone = {agent.index for agent in list_lost_agents(seen, now)}
+    statuses = [agent.status for agent in seen.agents if agent.status and agent.index not in gone]
+    # A final checkpoint that has failed has waited for stuck processes already.
+    ignores_stuck = waited_s > AGENT_RETURN_S or group.result.unsaved is not None
+    all_stopped = all(status.stopped or (status.stuck and ignores_stuck) for status in statuses)
+    if all_stopped or waited_s > STOP_LIMIT_S:
         assert group.result.outcome is not None
-        group = group.go(CoordinatorState.ENDED, now).with_result(
-            ended_at=group.result.ended_at or _ended_at(group, now)
-        )
+        ended_at = group.result.ended_at or _ended_at(group, now)
+        group = group.go(CoordinatorState.ENDED, now).with_result(ended_at=ended_at)
         return GroupDecision(group, (), group.result.reason)
-    return GroupDecision(
-        group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S
-    )
+    return GroupDecision(group, stop, "StoppingRanks", now + REPEAT_S)
 
 
 def _ended_at(group: Group, now: float) -> float:
     """Return when the last rank ended."""
-    ends = [r.ended_at for r in group.ranks if r.ended_at is not None]
+    ends = [rank.ended_at for rank in group.ranks if rank.ended_at is not None]
     return max(ends) if ends and len(ends) == len(group.ranks) else now
 
 
