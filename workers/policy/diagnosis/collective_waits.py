@@ -1,5 +1,4 @@
-"""PURE: decides from the ranks' flight recorders whether their collectives can still finish, and
-who holds them up.
+"""PURE: tells from flight recorders whether collectives can finish, and who holds them up.
 
 A pending collective proves nothing by itself: the CPU queues it and goes on, and the GPU may
 compute for minutes before it gets there.
@@ -24,41 +23,40 @@ def is_overdue(running_s: float, elements: int, traffic: bool) -> bool:
 
     ``traffic``: its node moves data.
     """
-    return running_s > OVERDUE_S + elements / (
-        ELEMENTS_PER_S_WITH_TRAFFIC if traffic else ELEMENTS_PER_S
-    )
+    elements_per_s = ELEMENTS_PER_S_WITH_TRAFFIC if traffic else ELEMENTS_PER_S
+    return running_s > OVERDUE_S + elements / elements_per_s
 
 
 def are_collectives_stuck(stacks: Collection[RankStacks]) -> bool:
-    """Return whether every pending collective is overdue, lacks a member, or meets another
-    operation.
+    """Return whether each pending collective is overdue, lacks a member, or is mismatched.
 
     If every rank has one, that proves a hang. In a healthy job, all members have entered the oldest
     one, and it is on time.
     """
     entered_by_all: dict[str, int] = {}
-    for group, number in (item for one in stacks for item in one.entered.items()):
-        entered_by_all[group] = min(number, entered_by_all.get(group, number))
-    pending = {one.pending for one in stacks if one.pending is not None}
-    names = Counter(
-        (group, number)
-        for group, number, _ in {(one.group, one.number, one.name) for one in pending}
-    )
+    for rank in stacks:
+        for group, number in rank.entered.items():
+            entered_by_all[group] = min(number, entered_by_all.get(group, number))
+    pending = {rank.pending for rank in stacks if rank.pending is not None}
+    operations = {(call.group, call.number, call.name) for call in pending}
+    operation_counts = Counter((group, number) for group, number, _ in operations)
     return all(
-        one.overdue
-        or one.number > entered_by_all.get(one.group, one.number)
-        or names[one.group, one.number] > 1
-        for one in pending
+        call.overdue
+        or call.number > entered_by_all.get(call.group, call.number)
+        or operation_counts[call.group, call.number] > 1
+        for call in pending
     )
 
 
 def blame_by_collectives(stacks: Collection[RankStacks]) -> tuple[int | None, str] | None:
     """Return (the rank that holds up the others, why). None if no rank has a pending collective."""
-    pending = {one.rank: one.pending for one in stacks if one.pending is not None}
+    pending = {rank.rank: rank.pending for rank in stacks if rank.pending is not None}
     if not pending:
         return None
-    newest = {one.group: one for one in sorted(pending.values(), key=lambda one: one.number)}
-    for idle in (one for one in stacks if one.pending is None):
+    oldest_first = sorted(pending.values(), key=lambda call: call.number)
+    newest = {call.group: call for call in oldest_first}
+    idle_ranks = [rank for rank in stacks if rank.pending is None]
+    for idle in idle_ranks:
         missed = [
             newest[group]
             for group, number in idle.entered.items()
@@ -68,11 +66,11 @@ def blame_by_collectives(stacks: Collection[RankStacks]) -> tuple[int | None, st
             return idle.rank, f"it has not entered {missed[0]}, in which others wait"
     counts = Counter(map(str, pending.values()))
     listed = ", ".join(f"{count} in {name}" for name, count in counts.most_common(4))
-    if len(counts) == 2 and min(counts.values()) == 1 < max(counts.values()):
-        odd = next(rank for rank, one in pending.items() if counts[str(one)] == 1)
-        return odd, f"it waits in a different collective than the others: {listed}"
-    started = {str(one) for one in pending.values() if one.started}
-    late = [rank for rank, one in pending.items() if not one.started and str(one) in started]
+    if len(counts) == 2 and min(counts.values()) == 1 and max(counts.values()) > 1:
+        outlier = next(rank for rank, call in pending.items() if counts[str(call)] == 1)
+        return outlier, f"it waits in a different collective than the others: {listed}"
+    started = {str(call) for call in pending.values() if call.started}
+    late = [rank for rank, call in pending.items() if not call.started and str(call) in started]
     if len(late) == 1:
         return late[0], f"its GPU has not reached {pending[late[0]]}, in which others wait"
     if len(counts) > 1:

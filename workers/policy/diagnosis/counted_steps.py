@@ -20,7 +20,8 @@ def remember_counted(group: Group, ranks: Sequence[RankReport]) -> Group:
     The first needs all ranks. Later ones do not, because a lost node reports nothing.
     """
     counted = [r for r in ranks if r.counted]
-    if len(counted) < (1 if group.progress.counted_step else group.spec.world_size):
+    needed_ranks = 1 if group.progress.counted_step else group.spec.world_size
+    if len(counted) < needed_ranks:
         return group
     if any(r.loaded_step is None for r in counted) and not group.protection.starts.counts_from_zero:
         return group.with_progress(counted_step=0)
@@ -40,20 +41,18 @@ def follow_reporting(group: Group, ranks: Sequence[RankReport]) -> Group:
         (r.step and not r.counted) or (r.reports_steps and r.restored is not None) for r in ranks
     )
     if not group.progress.reports_steps:
-        begins = has_reported or (
-            any(r.reports_steps for r in ranks) and not group.protection.has_stepped_down
-        )
-        return _begin_reporting(group) if begins else group
+        has_called_start = any(r.reports_steps for r in ranks)
+        if has_reported or (has_called_start and not group.protection.has_stepped_down):
+            return _begin_reporting(group)
+        return group
     has_state = (
         has_reported
         or group.progress.best_step is not None
         or bool(group.restore and group.restore.step)
     )
-    return (
-        group.with_progress(reports_steps=False)
-        if not has_state and all(r.has_stepped_down for r in ranks)
-        else group
-    )
+    if not has_state and all(r.has_stepped_down for r in ranks):
+        return group.with_progress(reports_steps=False)
+    return group
 
 
 def _begin_reporting(group: Group) -> Group:
@@ -81,8 +80,9 @@ def loaded_step(ranks: Sequence[RankReport]) -> int | None:
 
 
 def resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
-    """Return the step from which the script has continued: 0 if it has provably started over, and
-    None if that is unknown.
+    """Return the step from which the script has continued.
+
+    0 if it has provably started over, and None if the step is unknown.
     """
     starts = group.protection.starts
     has_started_over = (
@@ -95,8 +95,6 @@ def resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
 
 def job_step(rank: RankReport, counts_from_zero: bool = False) -> int | None:
     """Return the rank's step, unless that only counts since a restart."""
-    return (
-        None
-        if rank.counted and rank.generation and rank.loaded_step is None and not counts_from_zero
-        else rank.step
-    )
+    if rank.counted and rank.generation and rank.loaded_step is None and not counts_from_zero:
+        return None
+    return rank.step

@@ -40,44 +40,37 @@ _WATCHDOG = re.compile(r".*watchdog thread terminated with exception: |what\(\):
 
 def find_gpu_fault(rank: RankReport) -> GpuFaultMatch | None:
     """Return the GPU error of a rank that failed, or None."""
-    if (
-        rank.drill is not None
-        or rank.launcher_lost
-        or (rank.error is None and rank.signal not in (None, signal.SIGABRT))
-    ):
+    if rank.drill is not None or rank.launcher_lost:
+        return None
+    if rank.error is None and rank.signal not in (None, signal.SIGABRT):
         return None
     printed = find_fault(rank.last_words)
     if rank.error is None:
         return printed
     raised = find_fault(f"{rank.error.type}: {rank.error.message}")
-    # Without source code.
-    chained = find_fault(
-        "\n".join(line for line in rank.error.traceback.splitlines() if not line.startswith(" "))
-    )
+    # The indented lines are source code.
+    messages = [line for line in rank.error.traceback.splitlines() if not line.startswith(" ")]
+    chained = find_fault("\n".join(messages))
     # The script may have handled it.
     if chained is not None and chained.fault in (GpuFault.USER, GpuFault.MEMORY):
         chained = None
     # It follows from the script's own error.
     if raised is None and printed is not None and MEANINGS[printed.fault] is not _BROKEN:
         printed = None
-    return min(
-        filter(None, (raised, chained, printed)), key=lambda found: found.fault, default=None
-    )
+    matches = [match for match in (raised, chained, printed) if match]
+    return min(matches, key=lambda match: match.fault, default=None)
 
 
 def describe_gpu_fault(rank: RankReport, found: GpuFaultMatch) -> str:
     """Return what happened, in the library's words."""
     error = rank.error
-    more = MEANINGS[found.fault][2]
+    _, _, addition = MEANINGS[found.fault]
     if error is None or found.line not in f"{error.type}: {error.message}":
-        return (
-            f"rank {rank.rank} failed with "
-            f"{_WATCHDOG.sub('', found.line)[:400]}{f' ({error.place})' if error else ''}{more}"
-        )
-    return (
-        f"rank {rank.rank} raised {error.type}: "
-        f"{found.line.removeprefix(f'{error.type}: ')[:400]} ({error.place}){more}"
-    )
+        message = _WATCHDOG.sub("", found.line)[:400]
+        place = f" ({error.place})" if error else ""
+        return f"rank {rank.rank} failed with {message}{place}{addition}"
+    message = found.line.removeprefix(f"{error.type}: ")[:400]
+    return f"rank {rank.rank} raised {error.type}: {message} ({error.place}){addition}"
 
 
 def extract_excerpt(rank: RankReport, found: GpuFaultMatch) -> str:
@@ -85,12 +78,8 @@ def extract_excerpt(rank: RankReport, found: GpuFaultMatch) -> str:
 
     Messages that are not among them follow at the end.
     """
-    body = _CLUTTER.sub("", rank.error.traceback if rank.error else rank.tail).rstrip()[
-        -(EXCERPT_CHARS // 2) :
-    ]
-    missing = [
-        line
-        for line in dict.fromkeys((*rank.last_words.splitlines(), found.line))
-        if line not in body
-    ]
+    output = rank.error.traceback if rank.error else rank.tail
+    body = _CLUTTER.sub("", output).rstrip()[-(EXCERPT_CHARS // 2) :]
+    messages = dict.fromkeys((*rank.last_words.splitlines(), found.line))
+    missing = [line for line in messages if line not in body]
     return "\n".join((body, *missing)).strip()[-EXCERPT_CHARS:]

@@ -1,5 +1,4 @@
-"""PURE: decides from stacks whether a silent group is stuck for certain, and which rank the others
-wait for.
+"""PURE: decides from stacks whether a silent group is stuck for certain, and on which rank.
 
 A hang is certain if a process is stopped, or if every rank waits for something that cannot come:
 other ranks in a collective, a lock, or a file on an idle machine. A rank that works, sleeps or
@@ -43,14 +42,12 @@ TEXT_OF_ALL = 32_768
 
 @dataclass(frozen=True)
 class GroupSilence:
-    """``age`` and ``limit`` in seconds; ``since``: Unix time of the last sign of life; ``name``:
-    the setting behind the limit.
-    """
+    """How long a group has shown no sign of life, and how long it may."""
 
-    age: float
-    since: float
-    limit: float
-    name: str
+    age: float  # seconds
+    since: float  # Unix time of the last sign of life
+    limit: float  # seconds
+    name: str  # of the setting behind the limit
     steps: bool = True  # no steps; False: no log output and no CPU time, for scripts without steps
     # For this long after ``since``, a rank still showed progress; the limit counts from then.
     progress_s: float = 0.0
@@ -70,15 +67,11 @@ class GroupSilence:
 
     @property
     def said(self) -> str:
-        idle = (
-            f" and no sign of progress for {self.age - self.progress_s:.1f} s"
-            if self.has_progressed
-            else ""
-        )
-        return (
-            f"no {'step' if self.steps else 'log output and no CPU time'} for {self.age:.1f} "
-            f"s{idle}"
-        )
+        missing = "step" if self.steps else "log output and no CPU time"
+        text = f"no {missing} for {self.age:.1f} s"
+        if self.has_progressed:
+            text += f" and no sign of progress for {self.age - self.progress_s:.1f} s"
+        return text
 
     @property
     def setting(self) -> str:
@@ -86,6 +79,8 @@ class GroupSilence:
 
 
 class RankActivity(StrEnum):
+    """What a running rank is doing, according to its stacks."""
+
     STOPPED = "stopped"
     STUCK = "stuck"  # waits for something that cannot come
     IN_COLLECTIVE = "in a collective"  # waits for other ranks
@@ -109,48 +104,42 @@ def classify_activity(
         return RankActivity.STUCK
     if stacks.pending is not None:
         return RankActivity.IN_COLLECTIVE
-    own = stacks.own
+    main = stacks.own
     children = [c for c in stacks.children if c.os_state not in (None, "Z")]
-    loaders = (
-        [c for c in children if not _has_frame(c.frames[:INNERMOST], LOADER_IDLE)]
-        if _has_frame(_inner_frames(own), LOADER)
-        else None
-    )
+    loaders = None
+    if _has_frame(_inner_frames(main), LOADER):
+        loaders = [c for c in children if not _has_frame(c.frames[:INNERMOST], LOADER_IDLE)]
     if loaders and any(c.os_state == STOPPED for c in loaders):
         return RankActivity.STOPPED
-    if any(p.works is not False for p in (own, *children)):
+    if any(p.works is not False for p in (main, *children)):
         return RankActivity.BUSY
-    if _has_frame(own.frames[:1], PEERS):
+    if _has_frame(main.frames[:1], PEERS):
         return RankActivity.BUSY if on_gpus else RankActivity.IN_COLLECTIVE
     if loaders is not None:
-        return (
-            RankActivity.STUCK
-            if loaders and all(_is_stuck(c, files) for c in loaders)
-            else RankActivity.BUSY
-        )
-    if own.waits_for is KernelWait.PROCESS and not (
-        children and all(_is_stuck(c, files) for c in children)
-    ):
+        return RankActivity.STUCK if _are_all_stuck(loaders, files) else RankActivity.BUSY
+    if main.waits_for is KernelWait.PROCESS and not _are_all_stuck(children, files):
         return RankActivity.BUSY
-    return RankActivity.STUCK if _is_stuck(own, files) else RankActivity.BUSY
+    return RankActivity.STUCK if _is_stuck(main, files) else RankActivity.BUSY
+
+
+def _are_all_stuck(processes: Sequence[ProcessStack], files: bool) -> bool:
+    return bool(processes) and all(_is_stuck(process, files) for process in processes)
 
 
 def _is_stuck(process: ProcessStack, files: bool) -> bool:
-    """Return whether it waits for a Python lock that none of its threads can release, for a file,
-    or for a process.
+    """Return whether it waits for a Python lock, for a file, or for a process.
 
-    The caller checks that process too. Locks in native code prove nothing, because we cannot see
-    its threads.
+    A lock counts if none of its threads can release it. Locks in native code prove nothing, because
+    we cannot see its threads. The caller checks the awaited process too.
     """
     if process.helper is not None:
         return False
     if process.waits_for is KernelWait.LOCK:
-        return bool(process.frames) and all(
-            _package(frame) is None for frame in _inner_frames(process)
-        )
-    return process.waits_for is KernelWait.PROCESS or (
-        files and process.waits_for is KernelWait.FILE
-    )
+        is_in_stdlib = all(_package(frame) is None for frame in _inner_frames(process))
+        return bool(process.frames) and is_in_stdlib
+    if process.waits_for is KernelWait.FILE:
+        return files
+    return process.waits_for is KernelWait.PROCESS
 
 
 def _package(frame: str) -> str | None:
@@ -171,18 +160,18 @@ def is_hang_proven(
     or may cut a save short, so a rank that waits for a file gets more time.
     """
     steps = spec.success.steps
-    if len(ranks) < spec.world_size or any(
-        r.ended_at or r.phase is RankPhase.DONE or (steps and (r.step or 0) >= steps) for r in ranks
-    ):
+    if len(ranks) < spec.world_size:
         return False
-    found = [
-        classify_activity(r, stacks.get(r.rank), spec.resources.gpus_per_node > 0, files=not again)
-        for r in ranks
-    ]
-    return RankActivity.STOPPED in found or (
-        RankActivity.BUSY not in found
-        and (RankActivity.STUCK in found or are_collectives_stuck(stacks.values()))
-    )
+    for rank in ranks:
+        if rank.ended_at or rank.phase is RankPhase.DONE or (steps and (rank.step or 0) >= steps):
+            return False
+    on_gpus = spec.resources.gpus_per_node > 0
+    activities = [classify_activity(r, stacks.get(r.rank), on_gpus, files=not again) for r in ranks]
+    if RankActivity.STOPPED in activities:
+        return True
+    if RankActivity.BUSY in activities:
+        return False
+    return RankActivity.STUCK in activities or are_collectives_stuck(stacks.values())
 
 
 def judge_hang(
@@ -193,32 +182,31 @@ def judge_hang(
 ) -> FailureVerdict:
     """Return the verdict on a hang. ``certain``: it is proven; ``stacks`` may lack ranks."""
     blamed, why, kind, place = _blame(ranks, stacks)
-    if blamed is not None and blamed.drill:
-        kind = FailureClass.INFRASTRUCTURE
-    named = f"rank {blamed.rank} is blamed: {why}" if blamed is not None else why
-    setting = (
-        "timeouts.deadlock_s sets how soon KeepStep acts on proof of a hang"
-        if certain
-        else silence.setting
-    )
-    signature = (
-        f"hang at {place}"
-        if place
-        else f"hang rank {blamed.rank}"
-        if blamed is not None
-        else "hang"
-    )
-    rank = None if blamed is None else blamed.rank
-    own = stacks.get(rank) if rank is not None else None
+    rank = None
+    signature = "hang"
+    excerpt = ""
+    if blamed is not None:
+        rank = blamed.rank
+        why = f"rank {rank} is blamed: {why}"
+        signature = f"hang rank {rank}"
+        stack_text = stacks[rank].text if rank in stacks else ""
+        excerpt = stack_text or blamed.tail
+        if blamed.drill:
+            kind = FailureClass.INFRASTRUCTURE
+    if place:
+        signature = f"hang at {place}"
+    if certain:
+        setting = "timeouts.deadlock_s sets how soon KeepStep acts on proof of a hang"
+    else:
+        setting = silence.setting
     return FailureVerdict(
         kind,
         FailureCause.HANG,
         rank,
-        f"{silence.said}; {named}",
+        f"{silence.said}; {why}",
         signature,
         silence.since,
-        excerpt=(own.text if own is not None else "")
-        or (blamed.tail if blamed is not None else ""),
+        excerpt=excerpt,
         drill=blamed.drill if blamed is not None else None,
         stacks=trim_stacks(stacks, rank),
         advice=f"{_phases(ranks)}; {setting}",
@@ -233,21 +221,15 @@ def describe_pause(
         r
         for r in ranks
         if r.rank in stacks
-        and classify_activity(r, stacks[r.rank], False) is RankActivity.BUSY
+        and classify_activity(r, stacks[r.rank], on_gpus=False) is RankActivity.BUSY
         and not is_in_collective(stacks[r.rank].own)
     ]
     first = min(busy or ranks, key=lambda r: (r.step or 0, r.rank))
-    place = _place(stacks, first) or (
-        "busy after its last step" if first.phase is RankPhase.DONE else f"in phase {first.phase}"
-    )
-    name, _, line = place.partition(" (")
-    where = (
-        place
-        if not line
-        else f"at {line.rstrip(')')}"
-        if name == "<module>"
-        else f"in {name}() ({line}"
-    )
+    place = _place(stacks, first)
+    if not place:
+        is_done = first.phase is RankPhase.DONE
+        place = "busy after its last step" if is_done else f"in phase {first.phase}"
+    where = _describe_place(place)
     also = "; other ranks wait for it" if len(ranks) > 1 else ""
     if len(busy) > 1:
         also = f"; {len(busy) - 1} more rank{'s are' if len(busy) > 2 else ' is'} busy too"
@@ -262,37 +244,46 @@ def describe_pause(
             f"or if you set {silence.name} and the job is idle for that long"
         )
     stage = "the job is still starting: " if silence.name == "timeouts.start_s" else ""
-    return (
-        first.rank,
-        place,
-        f"{stage}rank {first.rank} has been {where} for {silence.age:.0f} s{also}. {limit}",
-    )
+    message = f"{stage}rank {first.rank} has been {where} for {silence.age:.0f} s{also}. {limit}"
+    return first.rank, place, message
+
+
+def _describe_place(place: str) -> str:
+    """Turn "function (file:line)" into words that fit a sentence."""
+    function, _, line = place.partition(" (")
+    if not line:
+        return place
+    if function == "<module>":
+        return f"at {line.rstrip(')')}"
+    return f"in {function}() ({line}"
 
 
 def _phases(ranks: Sequence[RankReport]) -> str:
     """Describe the phase of each rank."""
     by_phase: dict[str, list[int]] = {}
     for rank in ranks:
-        by_phase.setdefault(
-            f"{rank.phase or RankPhase.STEP}" if rank.ended_at is None else "ended", []
-        ).append(rank.rank)
+        phase = f"{rank.phase or RankPhase.STEP}" if rank.ended_at is None else "ended"
+        by_phase.setdefault(phase, []).append(rank.rank)
     if len(by_phase) == 1:
         return f"phase {next(iter(by_phase))}"
-    return "phases: " + ", ".join(
-        f"{phase} (rank{'s' * (len(who) > 1)} {', '.join(map(str, who[:8]))})"
-        for phase, who in by_phase.items()
-    )
+    parts = []
+    for phase, numbers in by_phase.items():
+        noun = "ranks" if len(numbers) > 1 else "rank"
+        listed = ", ".join(map(str, numbers[:8]))
+        parts.append(f"{phase} ({noun} {listed})")
+    return "phases: " + ", ".join(parts)
 
 
 def trim_stacks(stacks: Mapping[int, RankStacks], first: int | None) -> dict[int, str]:
     """Return the stack texts that fit the size limits, the blamed rank's first."""
     texts: dict[int, str] = {}
-    room = TEXT_OF_ALL
+    free_chars = TEXT_OF_ALL
     for rank in sorted(stacks, key=lambda r: (r != first, r)):
         text = stacks[rank].text[:TEXT_OF_RANK]
-        if len(text) > room:
+        if len(text) > free_chars:
             break
-        texts[rank], room = text, room - len(text)
+        texts[rank] = text
+        free_chars -= len(text)
     return dict(sorted(texts.items()))
 
 
@@ -311,11 +302,9 @@ def _waits_for_peers(stacks: RankStacks) -> bool:
 
 def _inner_frames(stack: ProcessStack) -> Sequence[str]:
     """Return the frames that the user's innermost line has called."""
-    return (
-        stack.frames[: stack.frames.index(stack.place)]
-        if stack.place in stack.frames
-        else stack.frames
-    )
+    if stack.place in stack.frames:
+        return stack.frames[: stack.frames.index(stack.place)]
+    return stack.frames
 
 
 def _has_frame(frames: Sequence[str], parts: Sequence[str]) -> bool:
@@ -331,57 +320,49 @@ def _blame(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> Han
     if stopped:
         return stopped[0], "its process is stopped (SIGSTOP)", FailureClass.INFRASTRUCTURE, None
     living = [r for r in ranks if r.ended_at is None]
-    left = [r for r in ranks if r.exit_code == 0]
-    if left and all(r.rank in stacks and _waits_for_peers(stacks[r.rank]) for r in living):
-        return (
-            left[0],
-            "it exited with code 0, and the others wait for it in a collective",
-            unknown,
-            None,
-        )
+    exited = [r for r in ranks if r.exit_code == 0]
+    if exited and all(r.rank in stacks and _waits_for_peers(stacks[r.rank]) for r in living):
+        why = "it exited with code 0, and the others wait for it in a collective"
+        return exited[0], why, unknown, None
     if len(living) == 1 and not any(s.pending for s in stacks.values()):
         return _blame_outside_rank(living, stacks, alone=True)
     restoring = [r for r in living if r.phase is RankPhase.RESTORE]
     if restoring and len(restoring) < len(living):
-        return (
-            restoring[0],
-            "it has not restored its state yet, but others have",
-            unknown,
-            _place(stacks, restoring[0]),
-        )
+        why = "it has not restored its state yet, but others have"
+        return restoring[0], why, unknown, _place(stacks, restoring[0])
     by_step = sorted(living, key=lambda r: (r.step or 0, r.rank))
-    seen = [r for r in by_step if r.rank in stacks and stacks[r.rank].own.frames]
-    outside = [r for r in seen if not _waits_for_peers(stacks[r.rank])]
-    if outside and len(outside) < len(seen):
+    with_frames = [r for r in by_step if r.rank in stacks and stacks[r.rank].own.frames]
+    outside = [r for r in with_frames if not _waits_for_peers(stacks[r.rank])]
+    if outside and len(outside) < len(with_frames):
         return _blame_outside_rank(outside, stacks)
     drilled = [r for r in living if r.drill == "hang"]
     if drilled:
-        return (
-            drilled[0],
-            "a drill paused its main thread inside the collective",
-            FailureClass.INFRASTRUCTURE,
-            None,
-        )
-    found = blame_by_collectives([stacks[r.rank] for r in by_step if r.rank in stacks])
-    if found:
-        blamed = next((r for r in living if r.rank == found[0]), None)
-        return blamed, found[1], unknown, _place(stacks, blamed) if blamed else None
+        why = "a drill paused its main thread inside the collective"
+        return drilled[0], why, FailureClass.INFRASTRUCTURE, None
+    by_collectives = blame_by_collectives([stacks[r.rank] for r in by_step if r.rank in stacks])
+    if by_collectives:
+        number, why = by_collectives
+        blamed = next((r for r in living if r.rank == number), None)
+        place = _place(stacks, blamed) if blamed else None
+        return blamed, why, unknown, place
     if by_step and (by_step[0].step or 0) < (by_step[-1].step or 0):
         return by_step[0], "it is the furthest behind", unknown, _place(stacks, by_step[0])
-    places = Counter(place for r in seen if (place := _place(stacks, r)) is not None)
-    if len(places) > 1:
-        listed = ", ".join(f"rank {r.rank} at {_place(stacks, r)}" for r in seen[:4])
-        (most, _), *_, (fewest, count) = places.most_common()
-        odd = [r for r in seen if _place(stacks, r) == fewest]
-        if count == 1 and places[most] > 1:
-            return (
-                odd[0],
-                f"it waits in a different place than the others: {listed}",
-                unknown,
-                fewest,
-            )
-        return None, f"the ranks wait in different places: {listed}", unknown, min(places)
-    return None, "no rank stands out", unknown, next(iter(places), None)
+    return _blame_by_place(with_frames, stacks)
+
+
+def _blame_by_place(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> HangBlame:
+    """Blame a rank that waits alone in its place, while others share one."""
+    unknown = FailureClass.UNKNOWN
+    places = [_place(stacks, rank) for rank in ranks]
+    counts = Counter(place for place in places if place is not None)
+    if len(counts) <= 1:
+        return None, "no rank stands out", unknown, min(counts, default=None)
+    listed = ", ".join(f"rank {r.rank} at {_place(stacks, r)}" for r in ranks[:4])
+    rarest, count = counts.most_common()[-1]
+    if count == 1 and max(counts.values()) > 1:
+        why = f"it waits in a different place than the others: {listed}"
+        return ranks[places.index(rarest)], why, unknown, rarest
+    return None, f"the ranks wait in different places: {listed}", unknown, min(counts)
 
 
 def _blame_outside_rank(
@@ -389,15 +370,12 @@ def _blame_outside_rank(
 ) -> HangBlame:
     """Blame the first rank outside the collective. ``alone``: no other rank is running."""
     rank = outside[0]
-    own = stacks[rank.rank].own if rank.rank in stacks else None
-    if own is None or not own.frames:
+    main = stacks[rank.rank].own if rank.rank in stacks else None
+    if main is None or not main.frames:
         return rank, "its Python stack could not be read", FailureClass.UNKNOWN, None
-    more = (
-        f"; also outside the collective: {', '.join(f'rank {r.rank}' for r in outside[1:5])}"
-        if len(outside) > 1
-        else ""
-    )
-    if _has_frame(_inner_frames(own), LOADER):
+    others = ", ".join(f"rank {r.rank}" for r in outside[1:5])
+    more = f"; also outside the collective: {others}" if others else ""
+    if _has_frame(_inner_frames(main), LOADER):
         for child in stacks[rank.rank].children:
             if child.os_state == STOPPED:
                 why = (
@@ -415,16 +393,15 @@ def _blame_outside_rank(
                 f"which is in {busy[0].frames[0]}"
             )
             return rank, why + more, FailureClass.UNKNOWN, busy[0].place
-    at = f", called at {own.place}" if own.place and own.place not in own.frames[0] else ""
-    where = (
-        f"it is in {own.frames[0]}"
-        if alone
-        else f"it is not in the collective but in {own.frames[0]}"
-    )
-    waits = f", and waits for {own.waits_for}" if own.waits_for in NAMED else ""
-    return rank, where + at + waits + more, FailureClass.UNKNOWN, own.place
+    at = f", called at {main.place}" if main.place and main.place not in main.frames[0] else ""
+    if alone:
+        where = f"it is in {main.frames[0]}"
+    else:
+        where = f"it is not in the collective but in {main.frames[0]}"
+    waits = f", and waits for {main.waits_for}" if main.waits_for in NAMED else ""
+    return rank, where + at + waits + more, FailureClass.UNKNOWN, main.place
 
 
 def _place(stacks: Mapping[int, RankStacks], rank: RankReport) -> str | None:
-    found = stacks.get(rank.rank)
-    return found.own.place if found is not None else None
+    rank_stacks = stacks.get(rank.rank)
+    return rank_stacks.own.place if rank_stacks is not None else None

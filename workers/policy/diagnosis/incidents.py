@@ -36,9 +36,8 @@ def amend_incident(group: Group, **facts: Any) -> Group:
     if "blamed_node" in facts:
         facts["blamed_node_name"] = _node_name(group, facts["blamed_node"])
     incident = replace(group.recovery.incident, **facts)
-    return put_incident(
-        replace(group, recovery=replace(group.recovery, incident=incident)), incident
-    )
+    group = replace(group, recovery=replace(group.recovery, incident=incident))
+    return put_incident(group, incident)
 
 
 def _node_name(group: Group, node_id: str | None) -> str | None:
@@ -51,17 +50,17 @@ def with_witnesses(verdict: FailureVerdict, group: Group, seen: GroupObservation
     A coordinator that was away learns of a loss long after the ranks have ended.
     """
     statuses = [
-        a.status
-        for a in seen.agents
-        if a.status and a.missing_since is None and not (a.died or a.node_lost)
+        agent.status
+        for agent in seen.agents
+        if agent.status and agent.missing_since is None and not (agent.died or agent.node_lost)
     ]
     ranks = [
-        r
+        rank
         for status in statuses
-        for r in status.ranks
-        if r.generation == group.generation.number and not r.serves
+        for rank in status.ranks
+        if rank.generation == group.generation.number and not rank.serves
     ]
-    ends = [r.ended_at for r in ranks if r.ended_at is not None and r.exit_code != 0]
+    ends = [rank.ended_at for rank in ranks if rank.ended_at is not None and rank.exit_code != 0]
     return replace(verdict, at=min([verdict.at, *ends]), is_unwitnessed=not ranks)
 
 
@@ -138,35 +137,30 @@ def resume_outage(
     Ranks have not run between them, so the first has the whole loss.
     """
     counted = [i for i in incidents if not i.number and i.last_step is not None]
-    # Else the last restore has failed.
+    # If all have resumed, the last restore has failed.
     waiting = [i for i in counted if i.resumed_step is None] or counted[-1:]
-    later = (
-        with_lost_steps(replace(i, last_step=0), step, source, newest_step) for i in waiting[1:]
-    )
-    return [with_lost_steps(waiting[0], step, source, newest_step), *later] if waiting else []
+    outage = waiting[:1] + [replace(later, last_step=0) for later in waiting[1:]]
+    return [with_lost_steps(incident, step, source, newest_step) for incident in outage]
 
 
 def correct_outage(
     incidents: Sequence[Incident], last: LastStep | None, not_before: float
 ) -> list[Incident]:
-    """Return the open incident that ended the ranks which made the ``last`` step, with that step
-    and its time.
+    """Correct the open incident that ended the ranks which made the ``last`` step.
 
-    Empty if agents saw them.
+    Return it with that step and its time. Empty if agents saw these ranks.
     """
     if last is None:
         return []
-    own = [
+    candidates = [
         i
         for i in incidents
         if i.attempt == last.attempt and i.generation <= last.generation and not i.number
     ]
-    if (
-        not own
-        or not (incident := own[-1]).at_least
-        or incident.last_step is None
-        or incident.lost_steps is None
-    ):
+    if not candidates:
+        return []
+    incident = candidates[-1]
+    if not incident.at_least or incident.last_step is None or incident.lost_steps is None:
         return []
     # Keys start again if a coordinator loses its state.
     earlier = (i for i in incidents[: incidents.index(incident)] if not i.number)
@@ -203,32 +197,28 @@ def _update(group: Group, incidents: Iterable[Incident]) -> Group:
 
 
 def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
-    """Record where the next generation resumes: in the open incidents, and for those of earlier
-    attempts, which the server has.
+    """Record where the next generation resumes.
+
+    That goes into the open incidents, and to the server, which has those of earlier attempts.
     """
     if group.recovery is not None:
         group = put_incident(group, group.recovery.incident)
     if group.progress.counted_step is not None:  # the script reports no steps, and restores nothing
         return group
     if group.first and (group.first_restore is None or group.recovery is None):
-        group = replace(
-            group, first_restore=FirstRestore(restore.step, restore.source, restore.newest_step)
-        )
-    return _update(
-        group,
-        resume_outage(
-            _list_open_incidents(group), restore.step, restore.source, restore.newest_step
-        ),
-    )
+        first_restore = FirstRestore(restore.step, restore.source, restore.newest_step)
+        group = replace(group, first_restore=first_restore)
+    outage = _list_open_incidents(group)
+    return _update(group, resume_outage(outage, restore.step, restore.source, restore.newest_step))
 
 
 def needs_last_step(group: Group) -> bool:
     """Return whether ranks start whose predecessors may have trained unseen."""
     if group.stage is not CoordinatorState.TRAINING or group.generation.training:
         return False
-    return (group.first and group.spec.attempt > 1) or any(
-        i.at_least for i in _list_open_incidents(group)
-    )
+    if group.first and group.spec.attempt > 1:
+        return True
+    return any(incident.at_least for incident in _list_open_incidents(group))
 
 
 def remember_last_step(group: Group, last: LastStep | None) -> Group:
@@ -236,9 +226,8 @@ def remember_last_step(group: Group, last: LastStep | None) -> Group:
         return group
     if last.attempt < group.spec.attempt and group.first_restore is not None:
         return replace(group, first_restore=replace(group.first_restore, last=last))
-    return _update(
-        group, correct_outage(_list_open_incidents(group), last, group.time_account.opened_at)
-    )
+    outage = _list_open_incidents(group)
+    return _update(group, correct_outage(outage, last, not_before=group.time_account.opened_at))
 
 
 def describe_doubt(reasons: Iterable[str]) -> str:
@@ -293,7 +282,7 @@ def with_script_resume(incident: Incident, step: int | None) -> Incident:
 
     ``step``: that of its own checkpoint; None if unknown.
     """
-    # Then the count has missed steps.
+    # If the checkpoint is ahead, the count has missed steps.
     if step is None or incident.last_step is None or step > incident.last_step:
         return replace(incident, resumed_step=step, lost_steps=None, recovery_seconds=None)
     # It has closed at the first repeated step, because catching up takes as long as the job so far.
@@ -311,12 +300,8 @@ def with_later_loss(incident: Incident, later: LaterStage | None) -> Incident:
         return incident
     reached = later.starts.step_before
     step = later.resumed_step
-    if (
-        incident.generation != later.previous_generation
-        or not reached
-        or step is None
-        or step > reached
-    ):
+    is_previous = incident.generation == later.previous_generation
+    if not is_previous or not reached or step is None or step > reached:
         return replace(incident, lost_steps=None, recovery_seconds=None)
     # It has yet to catch up.
     return replace(incident, lost_steps=incident.lost_steps + reached - step, recovery_seconds=None)
@@ -334,9 +319,9 @@ def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: 
     ]
     end = launched
     if all(r.new_step_at is not None for r in ranks):
-        loaded = restored = max(
-            launched, *((r.first_step_at if r.counted else r.loaded_at) or 0.0 for r in ranks)
-        )
+        load_times = [r.first_step_at if r.counted else r.loaded_at for r in ranks]
+        loaded = max(launched, *(at or 0.0 for at in load_times))
+        restored = loaded
         if loaded > launched:
             marks.append(("load", launched, loaded))
         if not any(r.counted for r in ranks):
@@ -404,18 +389,15 @@ def _describe_recovery(group: Group, incident: Incident) -> str:
     if incident.recovery_seconds is None:
         return "the script runs again, but KeepStep cannot tell which steps it repeats"
     if "first_step" in incident.phases_ms:
-        source = (
-            "the script's own checkpoint" if is_counted else name_source(incident.restored_from)
-        )
-        return (
-            f"recovered in {'at least ' * incident.at_least}{incident.recovery_seconds:.3f} s "
-            f"from {source}"
-        )
-    silent = (
-        "the script has made no new step"
-        if group.progress.reports_steps or is_counted
-        else "the script reports no steps"
-    )
+        source = name_source(incident.restored_from)
+        if is_counted:
+            source = "the script's own checkpoint"
+        bound = "at least " if incident.at_least else ""
+        return f"recovered in {bound}{incident.recovery_seconds:.3f} s from {source}"
+    if group.progress.reports_steps or is_counted:
+        silent = "the script has made no new step"
+    else:
+        silent = "the script reports no steps"
     return (
         f"relaunched in {incident.recovery_seconds:.3f} s; "
         f"{silent}, so KeepStep cannot tell when training continued"
@@ -433,11 +415,9 @@ def _close_all(
 
     def completed(incident: Incident) -> Incident:
         step = resumed_step(group, ranks) if "first_step" in newest.phases_ms else None
-        return (
-            with_later_loss(incident, group.protection.later_stage)
-            if group.progress.counted_step is None
-            else with_script_resume(incident, step)
-        )
+        if group.progress.counted_step is None:
+            return with_later_loss(incident, group.protection.later_stage)
+        return with_script_resume(incident, step)
 
     for incident in group.history.incidents:
         if incident.recovered_at is None and incident.key != newest.key:

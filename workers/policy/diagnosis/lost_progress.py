@@ -31,11 +31,8 @@ def remember_start(group: Group, now: float) -> Group:
     starts = group.protection.starts
     rank = group.ranks[0]
     if starts.generation != group.generation.number:
-        step_before = (
-            group.progress.best_step
-            if group.progress.reports_steps
-            else group.progress.counted_step
-        )
+        progress = group.progress
+        step_before = progress.best_step if progress.reports_steps else progress.counted_step
         starts = replace(
             starts, generation=group.generation.number, kind=None, step_before=step_before
         )
@@ -45,14 +42,8 @@ def remember_start(group: Group, now: float) -> Group:
         group.generation.number > 0 and starts.step_before is None and is_unseen(group, now)
     )
     judged = _follow_start(starts, rank, shows_no_steps)
-    return _warn(
-        group.with_protection(starts=judged),
-        f"Generation {group.generation.number}",
-        starts,
-        judged,
-        rank,
-        now,
-    )
+    subject = f"Generation {group.generation.number}"
+    return _warn(group.with_protection(starts=judged), subject, starts, judged, rank, now)
 
 
 def remember_later_stage(group: Group, now: float) -> Group:
@@ -77,9 +68,8 @@ def remember_later_stage(group: Group, now: float) -> Group:
         starts = replace(
             starts, generation=group.generation.number, kind=None, step_before=later.step
         )
-    judged = _follow_start(
-        starts, rank, shows_no_steps=later.previous_generation is not None and later.step is None
-    )
+    shows_no_steps = later.previous_generation is not None and later.step is None
+    judged = _follow_start(starts, rank, shows_no_steps)
     later = replace(later, starts=judged)
     if rank.step:
         step = rank.step if rank.loaded_step is not None or judged.counts_from_zero else 0
@@ -97,27 +87,27 @@ def _runs_later_stage(rank: RankReport, later: LaterStage | None) -> bool:
         return False
     if rank.step or rank.restored is not None:
         return rank.has_stepped_down
+    if not rank.updates or not later:
+        return False
     # A restart may skip the finished stage. Only a later stage that made the script's first counted
     # update has fingerprints.
-    return bool(
-        rank.updates
-        and later
-        and (later.starts.first_update or later.starts.generation == rank.generation)
-    )
+    return bool(later.starts.first_update) or later.starts.generation == rank.generation
 
 
 def _as_counted(rank: RankReport) -> RankReport:
     """Return the report as if no stage had come before the rank's updates."""
-    step, loaded_step = (
-        (rank.updates.step, rank.updates.loaded_step) if rank.updates else (None, None)
-    )
+    step = rank.updates.step if rank.updates else None
+    loaded_step = rank.updates.loaded_step if rank.updates else None
     return replace(
         rank, counted=step is not None, step=step, loaded_step=loaded_step, restored=None
     )
 
 
 def _follow_start(starts: StartHistory, rank: RankReport, shows_no_steps: bool) -> StartHistory:
-    """``shows_no_steps``: a restarted training has never shown a step, and probably never will."""
+    """Update the history from the rank's report, and judge the start once that is possible.
+
+    ``shows_no_steps``: a restarted training has never shown a step, and probably never will.
+    """
     # The script has switched its optimizer, or loaded a state later.
     if rank.counted and rank.first_update is None:
         if starts.kind is StartKind.RESUMED and starts.switched_in not in (None, starts.generation):
@@ -144,20 +134,17 @@ def judge_start(starts: StartHistory, rank: RankReport) -> StartKind:
     if rank.restored is not None:
         return StartKind.RESUMED if rank.restored else StartKind.STARTED_OVER
     if rank.loaded_step:  # a script may load the same checkpoint at every start
-        return (
-            StartKind.STARTED_OVER if rank.loaded_step == starts.first_step else StartKind.RESUMED
-        )
+        is_same_checkpoint = rank.loaded_step == starts.first_step
+        return StartKind.STARTED_OVER if is_same_checkpoint else StartKind.RESUMED
     first = starts.first_update
     newest = rank.first_update
     if first is None or newest is None:
         return StartKind.UNVERIFIED
     if newest.has_optimizer_state and not first.has_optimizer_state:
         return StartKind.RESUMED
-    return (
-        StartKind.STARTED_OVER
-        if set(first.fingerprints) & set(newest.fingerprints)
-        else StartKind.UNVERIFIED
-    )
+    if set(first.fingerprints) & set(newest.fingerprints):
+        return StartKind.STARTED_OVER
+    return StartKind.UNVERIFIED
 
 
 def _warn(
@@ -174,7 +161,8 @@ def _warn(
     if report is None or (not rank.step and _checks_own_start(report)):
         return group
     steps = max(0, (starts.step_before or 0) - starts.first_step)
-    lost = f"{steps:,} step{'s' * (steps > 1)}" if steps else "its earlier work"
+    noun = "steps" if steps > 1 else "step"
+    lost = f"{steps:,} {noun}" if steps else "its earlier work"
     if starts.kind is StartKind.STARTED_OVER:
         text = f"started over, so the job lost {lost}"
     elif rank.loaded_step == 0:
@@ -192,7 +180,5 @@ def _warn(
 
 
 def _checks_own_start(report: ProtectionReport) -> bool:
-    """Return whether KeepStep's code in the rank takes part in the resume, as with the backups of a
-    Keras fit.
-    """
+    """Return whether our code in the rank takes part in the resume, as with Keras's backups."""
     return report.level is not ProtectionLevel.NONE and report not in (DECLARED, PROVEN)

@@ -43,9 +43,7 @@ def remember_protection(group: Group, now: float) -> Group:
     """Keep the level that the ranks show. It stays while they show none, as during a restart."""
     if any(rank.is_unasked for rank in group.ranks):
         group = group.with_protection(is_unasked=True)
-    if group.spec.restart.resume and any(
-        _find_report(rank) not in (None, SNAPSHOTS) for rank in group.ranks
-    ):
+    if group.spec.restart.resume and any(_lacks_snapshots(rank) for rank in group.ranks):
         group = group.with_protection(needs_resume_arguments=True)
     report = decide_protection(group, now)
     if report is None:
@@ -69,12 +67,12 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
         return lowest
     if group.spec.restart.resume is not None:
         return DECLARED
-    has_resumed = group.protection.starts.kind is StartKind.RESUMED and any(
-        rank.counted for rank in group.ranks
-    )
     later = group.later_stage
     if later:
         has_resumed = later.starts.kind is StartKind.RESUMED
+    else:
+        is_counted = any(rank.counted for rank in group.ranks)
+        has_resumed = is_counted and group.protection.starts.kind is StartKind.RESUMED
     return PROVEN if has_resumed else lowest
 
 
@@ -86,13 +84,16 @@ def _find_report(rank: RankReport) -> ProtectionReport | None:
     return NEVER_RESTORES if rank.step else None
 
 
+def _lacks_snapshots(rank: RankReport) -> bool:
+    return _find_report(rank) not in (None, SNAPSHOTS)
+
+
 def is_unseen(group: Group, now: float) -> bool:
     """Return whether the script seems to do its work without any step that KeepStep sees."""
     if any(rank.step or rank.restored is not None for rank in group.ranks):
         return False
-    return _has_run(
-        group, group.spec.timeouts.start_s if group.progress.reports_steps else UNSEEN_S, now
-    )
+    seconds = group.spec.timeouts.start_s if group.progress.reports_steps else UNSEEN_S
+    return _has_run(group, seconds, now)
 
 
 def _has_run(group: Group, seconds: float, now: float) -> bool:
@@ -120,11 +121,11 @@ def judge_protection(
         return None
     # A rank with snapshots may be ahead of the others, while the job still has the level from their
     # long start.
-    shown = [rank for rank in ranks if _find_report(rank) not in (None, SNAPSHOTS)]
-    if not shown and not _has_run(group, start_s, now):
+    is_evident = any(_lacks_snapshots(rank) for rank in ranks)
+    if not is_evident and not _has_run(group, start_s, now):
         return None
     evidence = report.describe_refusal(demanded)
-    if not shown and any(rank.ended_at is None for rank in ranks):
+    if not is_evident and any(rank.ended_at is None for rank in ranks):
         evidence += f". If the script was still loading, raise timeouts.start_s = {start_s:g} s"
     return FailureVerdict(
         FailureClass.USER, FailureCause.LOW_PROTECTION, None, evidence, "low_protection", now

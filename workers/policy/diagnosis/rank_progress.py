@@ -27,13 +27,12 @@ HANG_S = 600.0
 HANG_FACTOR = 3.0
 SUSPICIOUS_S = 8.0
 SUSPICIOUS_STEPS = 3.0
+ANNOUNCED = frozenset({RankPhase.COMPILE, RankPhase.EVAL, RankPhase.SAVE})
 REPORT_DELAY_S = 0.5  # if a heartbeat is this late, the agent is silent, not its ranks
 
 
 def mark_ended_if_raised(rank: RankReport, now: float) -> RankReport:
-    """Return the report, marked as ended if the script raised an exception and its process does not
-    exit.
-    """
+    """Mark the report as ended if the script raised an exception, but its process does not exit."""
     if rank.ended_at is None and rank.failed_at is not None and now - rank.failed_at > EXIT_S:
         return replace(rank, exit_code=1, ended_at=rank.failed_at)
     return rank
@@ -79,9 +78,8 @@ def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) ->
                         ". Without snapshots, KeepStep cannot check the weights. "
                         "Set restart.stop_on_nan to end such a job"
                     )
-                group = group.with_generation(
-                    nonfinite=(*group.generation.nonfinite, name)
-                ).with_event(now, Reason.NON_FINITE, text, rank.rank)
+                group = group.with_generation(nonfinite=(*group.generation.nonfinite, name))
+                group = group.with_event(now, Reason.NON_FINITE, text, rank.rank)
     return group
 
 
@@ -101,11 +99,9 @@ def measure_silence(
     if group.spec.timeouts.hang_s == "auto" and any(r.has_left_trainer for r in alive.values()):
         return _unreported_silence(group, seen, alive, now)
     age = _age(group, seen, alive, now, lambda status: status.silent)
-    idle = (
-        _age(group, seen, alive, now, lambda status: status.silent | status.idle)
-        if group.spec.timeouts.hang_s == "auto"
-        else age
-    )
+    idle = age
+    if group.spec.timeouts.hang_s == "auto":
+        idle = _age(group, seen, alive, now, lambda status: status.silent | status.idle)
     limit, name = max(_limit(group, r) for r in alive.values())
     return GroupSilence(age, now - age, limit, name, progress_s=max(0.0, age - idle))
 
@@ -115,9 +111,9 @@ def is_unattached(group: Group, ranks: tuple[RankReport, ...]) -> bool:
 
     A script without KeepStep's calls may take any time to reach its trainer.
     """
-    return not any(r.reports_steps for r in ranks) and (
-        group.protection.is_unasked or not group.expects_steps
-    )
+    if any(rank.reports_steps for rank in ranks):
+        return False
+    return group.protection.is_unasked or not group.expects_steps
 
 
 def _unreported_silence(
@@ -132,9 +128,8 @@ def _unreported_silence(
     if limit:
         age = _age(group, seen, alive, now, lambda status: status.quiet)
         quiet = GroupSilence(age, now - age, limit, "timeouts.silence_s", steps=False)
-    if (group.progress.counted_step is None and not group.progress.reports_steps) or (
-        quiet and quiet.over
-    ):
+    has_steps = group.progress.counted_step is not None or group.progress.reports_steps
+    if not has_steps or (quiet and quiet.over):
         return quiet
     age = _age(group, seen, alive, now, lambda status: status.silent)
     return GroupSilence(age, now - age, math.inf, "timeouts.silence_s")
@@ -145,17 +140,18 @@ def _age(
     seen: GroupObservation,
     alive: dict[int, RankReport],
     now: float,
-    of: Callable[[AgentStatus], dict[int, float]],
+    ages_of: Callable[[AgentStatus], dict[int, float]],
 ) -> float:
     """Return the youngest age that the agents report, in seconds."""
     oldest_s = heartbeat_s(len(seen.agents)) + REPORT_DELAY_S
-    ages = {
-        rank: age + min(max(0.0, now - (agent.heard_at or now)), oldest_s)
-        for agent in seen.agents
-        if (status := agent.status) is not None and status.generation == group.generation.number
-        for rank, age in of(status).items()
-        if rank in alive
-    }
+    ages = {}
+    for agent in seen.agents:
+        if agent.status is None or agent.status.generation != group.generation.number:
+            continue
+        report_age = min(max(0.0, now - (agent.heard_at or now)), oldest_s)
+        for rank, age in ages_of(agent.status).items():
+            if rank in alive:
+                ages[rank] = age + report_age
     stopped = [age for rank, age in ages.items() if alive[rank].os_state == STOPPED]
     # Other ranks do not excuse a stopped process.
     return max([min(ages.values(), default=0.0), *stopped])
@@ -171,25 +167,18 @@ def stack_check_delay_s(group: Group, ranks: tuple[RankReport, ...]) -> float:
 
 def can_unstage(group: Group, ranks: tuple[RankReport, ...]) -> bool:
     """Return whether no rank needs the staged checkpoint any more."""
-    return len(ranks) == group.spec.world_size and all(
-        r.restored_at or r.first_step_at or r.ended_at for r in ranks
-    )
+    if len(ranks) != group.spec.world_size:
+        return False
+    return all(rank.restored_at or rank.first_step_at or rank.ended_at for rank in ranks)
 
 
 def _limit(group: Group, rank: RankReport) -> tuple[float, str]:
-    """Return how many seconds a rank may go without a step in its phase, and the setting behind
-    this limit.
-    """
+    """Return the seconds that a rank may go without a step in its phase, and the setting's name."""
     start = (group.spec.timeouts.start_s, "timeouts.start_s")
     # The first step compiles and warms up.
     if rank.step is None or rank.phase in (RankPhase.START, RankPhase.RESTORE):
         return start
     hang_s = group.spec.timeouts.hang_s
-    between_steps = (
-        max(HANG_S, HANG_FACTOR * group.progress.longest_pause) if hang_s == "auto" else hang_s,
-        "timeouts.hang_s",
-    )
+    auto_s = max(HANG_S, HANG_FACTOR * group.progress.longest_pause)
+    between_steps = (auto_s if hang_s == "auto" else hang_s, "timeouts.hang_s")
     return max(start, between_steps) if rank.phase in ANNOUNCED else between_steps
-
-
-ANNOUNCED = frozenset({RankPhase.COMPILE, RankPhase.EVAL, RankPhase.SAVE})

@@ -66,7 +66,7 @@ NEVER_DISK_FULL = (
     "ValueError",
     "ZeroDivisionError",
 )
-# All of them.
+# An error must contain all of these.
 KERAS_3_FIT_WORDS = ("Attempt to convert a value (PerReplica", ".fit(", "/keras/src/")
 OUR_BUG = "this is a bug in KeepStep"
 STALE_STATE_TYPES = ("StateUnavailable",)
@@ -98,21 +98,17 @@ class FailureVerdict:
 
     @property
     def from_outside(self) -> bool:
-        """Whether something outside the program ended the rank: a kill that was not for lack of
-        memory, or a drill.
-        """
+        """Whether a drill ended the rank, or a kill that was not for lack of memory."""
+        if self.drill is not None:
+            return True
         sent = self.signal if self.signal is not None else (self.exit_code or 0) - 128
-        return self.drill is not None or (
-            self.kind == FailureClass.INFRASTRUCTURE and sent in KILLS
-        )
+        return self.kind == FailureClass.INFRASTRUCTURE and sent in KILLS
 
 
 def has_failed(rank: RankReport) -> bool:
-    """Return whether the rank exited with a nonzero code or was killed by a signal that KeepStep
-    did not send.
+    """Return whether the rank ended with a nonzero code, or by a signal that we did not send.
 
-    A serving rank
-    must not exit at all.
+    A serving rank must not exit at all.
     """
     exited = rank.exit_code is not None and (rank.exit_code != 0 or rank.serves)
     return not rank.signaled_by_us and (exited or rank.signal is not None)
@@ -122,21 +118,19 @@ def is_secondary_failure(rank: RankReport) -> bool:
     """Return whether the rank failed only because it lost a peer."""
     if not has_failed(rank):
         return False
-    found = _gpu_error(rank)
-    if found is not None:
-        vague = found.fault >= GpuFault.SYSTEM and any(
-            words in _gpu_messages(rank) for words in SECONDARY
-        )
-        return vague or found.fault in gpu_faults.WAITED
+    gpu_error = _gpu_error(rank)
+    if gpu_error is not None:
+        if gpu_error.fault in gpu_faults.WAITED:
+            return True
+        is_vague = gpu_error.fault >= GpuFault.SYSTEM
+        return is_vague and any(words in _gpu_messages(rank) for words in SECONDARY)
     if _only_signal(rank):
-        return rank.signal == signals.SIGABRT and _has_printed(
-            rank, (ABORTED_BY_GLOO, *LOST_PEER_ABORTS)
-        )
-    return _mentions_any(rank, SECONDARY) and not (
-        rank.role
-        and _mentions_any(rank, REMOTE_OPERATION)
-        and _mentions_any(rank, REMOTE_USER_ERRORS)
-    )
+        abort_texts = (ABORTED_BY_GLOO, *LOST_PEER_ABORTS)
+        return rank.signal == signals.SIGABRT and _has_printed(rank, abort_texts)
+    if not _mentions_any(rank, SECONDARY):
+        return False
+    is_remote = rank.role and _mentions_any(rank, REMOTE_OPERATION)
+    return not (is_remote and _mentions_any(rank, REMOTE_USER_ERRORS))
 
 
 def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
@@ -158,21 +152,19 @@ def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
         return FailureVerdict(
             FailureClass.INFRASTRUCTURE,
             FailureCause.LAUNCHER_LOST,
-            None,
-            evidence,
-            signature,
-            first.ended_at or 0.0,
+            rank=None,
+            evidence=evidence,
+            signature=signature,
+            at=first.ended_at or 0.0,
         )
-    found = _gpu_error(first)
-    if found is not None:
-        return _judge_gpu_error(first, found)
+    gpu_error = _gpu_error(first)
+    if gpu_error is not None:
+        return _judge_gpu_error(first, gpu_error)
     return _judge_signal(first) if _only_signal(first) else _judge_exit(first)
 
 
 def has_only_secondary_failures(ranks: Sequence[RankReport]) -> bool:
-    """Return whether the real cause may still appear: all failures so far are secondary, and some
-    ranks are running.
-    """
+    """Return whether the real cause may still appear in one of the running ranks."""
     failures = [r for r in ranks if has_failed(r)]
     running = [r for r in ranks if r.exit_code is None and r.signal is None]
     return (
@@ -193,21 +185,23 @@ def judge_success(
     behind = [r for r in ranks if steps is not None and max(r.step or 0, r.restored or 0) < steps]
     if not behind and not missing:
         return None
-    reached = [
-        f"rank {r.rank} only reached step {max(r.step or 0, r.restored or 0)} of success.steps = "
-        f"{steps}"
-        for r in behind[:1]
-    ]
-    if behind and behind[0].counted:
-        reached.append(
-            "KeepStep counted the optimizer's updates, so use `outputs` instead if the script "
-            "counts differently"
-        )
-    not_found = [f"success.files not found: {', '.join(missing[:5])}"] if missing else []
-    evidence = (
-        f"all ranks exited with code 0, but the job is incomplete: {'; '.join(reached + not_found)}"
-    )
-    blamed, tail = (behind[0].rank, behind[0].tail) if behind else (None, "")
+    problems = []
+    blamed = None
+    tail = ""
+    if behind:
+        first = behind[0]
+        blamed = first.rank
+        tail = first.tail
+        reached = max(first.step or 0, first.restored or 0)
+        problems.append(f"rank {blamed} only reached step {reached} of success.steps = {steps}")
+        if first.counted:
+            problems.append(
+                "KeepStep counted the optimizer's updates, so use `outputs` instead if the script "
+                "counts differently"
+            )
+    if missing:
+        problems.append(f"success.files not found: {', '.join(missing[:5])}")
+    evidence = f"all ranks exited with code 0, but the job is incomplete: {'; '.join(problems)}"
     at = max((r.ended_at or now for r in ranks), default=now)
     return FailureVerdict(
         FailureClass.USER,
@@ -262,16 +256,12 @@ def _only_signal(rank: RankReport) -> bool:
 
 
 def _gpu_error(rank: RankReport) -> GpuFaultMatch | None:
-    found = None if rank.signal in KILLS else find_gpu_fault(rank)
+    gpu_error = None if rank.signal in KILLS else find_gpu_fault(rank)
     clearer = (*ADDRESS_IN_USE, *OUT_OF_MEMORY_WORDS, *DISK_FULL_WORDS)
-    if (
-        found is not None
-        and found.fault >= GpuFault.SYSTEM
-        and rank.error
-        and _message_has(rank, clearer)
-    ):
+    is_vague = gpu_error is not None and gpu_error.fault >= GpuFault.SYSTEM
+    if is_vague and rank.error and _message_has(rank, clearer):
         return None
-    return found
+    return gpu_error
 
 
 def _is_ambiguous(rank: RankReport) -> bool:
@@ -279,23 +269,20 @@ def _is_ambiguous(rank: RankReport) -> bool:
 
     NCCL reports some lost peers as system errors.
     """
-    found = _gpu_error(rank)
-    return found is not None and found.fault >= GpuFault.SYSTEM
+    gpu_error = _gpu_error(rank)
+    return gpu_error is not None and gpu_error.fault >= GpuFault.SYSTEM
 
 
-def _judge_gpu_error(rank: RankReport, found: GpuFaultMatch) -> FailureVerdict:
-    kind, cause, _ = gpu_faults.MEANINGS[
-        GpuFault.LOST_PEER if is_secondary_failure(rank) else found.fault
-    ]
-    evidence = gpu_faults.describe_gpu_fault(rank, found)
-    excerpt = gpu_faults.extract_excerpt(rank, found)
+def _judge_gpu_error(rank: RankReport, gpu_error: GpuFaultMatch) -> FailureVerdict:
+    fault = GpuFault.LOST_PEER if is_secondary_failure(rank) else gpu_error.fault
+    kind, cause, _ = gpu_faults.MEANINGS[fault]
+    evidence = gpu_faults.describe_gpu_fault(rank, gpu_error)
+    excerpt = gpu_faults.extract_excerpt(rank, gpu_error)
     # Kernels run behind the script, so one error shows at changing places. Running out of memory
     # does not.
-    signature = (
-        f"{rank.error.type} at {rank.error.place}"
-        if rank.error and found.fault is GpuFault.MEMORY
-        else found.text
-    )
+    signature = gpu_error.text
+    if rank.error and gpu_error.fault is GpuFault.MEMORY:
+        signature = f"{rank.error.type} at {rank.error.place}"
     return FailureVerdict(
         kind,
         cause,
@@ -311,11 +298,8 @@ def _judge_gpu_error(rank: RankReport, found: GpuFaultMatch) -> FailureVerdict:
 
 def _judge_signal(rank: RankReport) -> FailureVerdict:
     assert rank.signal is not None
-    name = (
-        signals.Signals(rank.signal).name
-        if rank.signal in set(signals.Signals)
-        else f"signal {rank.signal}"
-    )
+    is_named = rank.signal in set(signals.Signals)
+    name = signals.Signals(rank.signal).name if is_named else f"signal {rank.signal}"
     # A crash of the program may hit any rank.
     who = f" rank {rank.rank}" if rank.signal in KILLS else ""
     kind = FailureClass.INFRASTRUCTURE
@@ -361,15 +345,11 @@ def _judge_exit(rank: RankReport) -> FailureVerdict:
         )
     error = rank.error
     default_cause = FailureCause.EXCEPTION if error is not None else FailureCause.EXIT_CODE
-    kind, cause, how = next((k, c, h) for applies, k, c, h in CLASSES if applies(rank))
-    more = how.format(
-        oom_killed=rank.oom_killed,
-        disk=rank.disk_full or "the error says so, but there is free space now",
-    )
+    kind, cause, addition = _classify_exit(rank)
     if error is None:
         by_shell = _BY_SHELL.get(rank.exit_code or 0)
         killed = f": its command was killed by {by_shell}" if by_shell else ""
-        evidence = f"rank {rank.rank} exited with code {rank.exit_code}{killed}{more}"
+        evidence = f"rank {rank.rank} exited with code {rank.exit_code}{killed}{addition}"
         signature = f"{cause or 'exit code'} {rank.exit_code} rank {rank.rank}"
         return FailureVerdict(
             kind,
@@ -382,7 +362,7 @@ def _judge_exit(rank: RankReport) -> FailureVerdict:
             rank.exit_code,
         )
     drill = rank.drill if rank.drill == "oom" and kind == FailureClass.OUT_OF_MEMORY else None
-    evidence = f"rank {rank.rank} raised {error.summary}{more}"
+    evidence = f"rank {rank.rank} raised {error.summary}{addition}"
     signature = f"{error.type} at {error.place}"
     return FailureVerdict(
         kind,
@@ -398,10 +378,19 @@ def _judge_exit(rank: RankReport) -> FailureVerdict:
     )
 
 
+def _classify_exit(rank: RankReport) -> tuple[FailureClass, FailureCause | None, str]:
+    """Return class, cause and addition to the evidence, by the first matching row of CLASSES."""
+    disk = rank.disk_full or "the error says so, but there is free space now"
+    for applies, kind, cause, addition in CLASSES:
+        if applies(rank):
+            return kind, cause, addition.format(oom_killed=rank.oom_killed, disk=disk)
+    return FailureClass.USER, None, ""
+
+
 def _mentions_any(rank: RankReport, words: Sequence[str]) -> bool:
     """Search the rank's exception, or its last log lines if there is none."""
     text = rank.error.message + rank.error.traceback if rank.error else rank.tail
-    return any(w in text for w in words)
+    return any(word in text for word in words)
 
 
 def _has_printed(rank: RankReport, texts: Sequence[str]) -> bool:
@@ -417,13 +406,14 @@ def _type_is(rank: RankReport, names: Sequence[str]) -> bool:
 
 
 def _message_has(rank: RankReport, words: Sequence[str]) -> bool:
-    return any(w in (rank.error.message if rank.error else rank.tail) for w in words)
+    text = rank.error.message if rank.error else rank.tail
+    return any(word in text for word in words)
 
 
 def _is_disk_full(rank: RankReport) -> bool:
-    return _message_has(rank, DISK_FULL_WORDS) or (
-        rank.disk_full is not None and not _type_is(rank, NEVER_DISK_FULL)
-    )
+    if _message_has(rank, DISK_FULL_WORDS):
+        return True
+    return rank.disk_full is not None and not _type_is(rank, NEVER_DISK_FULL)
 
 
 # Classifies exceptions and exit codes; the first row that applies counts. Columns: condition,
@@ -497,5 +487,4 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | 
         FailureCause.INTERNAL_ERROR,
         f"; {OUR_BUG}",
     ),
-    (lambda r: True, FailureClass.USER, None, ""),
 )
