@@ -11,6 +11,7 @@ The server writes the events about holders that come and go.
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 from keepstep.reasons import EventReason
@@ -27,9 +28,8 @@ from workers.policy.model.observation import (
 from workers.policy.snapshots.restore_plan import find_state_in_memory
 
 TRAINED_S = 20.0  # shorter jobs need no copy
-# Without an answer, before a holder has failed; the latter for its first one.
-SILENT_S = 10.0
-START_S = 60.0
+SILENT_S = 10.0  # without an answer, before a holder has failed
+START_S = 60.0  # the same for its first answer
 # Before a node that has failed holds the copy again; it doubles.
 SHUN_S = 30.0
 LONGEST_SHUN_S = 3600.0
@@ -46,9 +46,7 @@ _CHOOSES_STATE = (
 
 
 def update_copy_holder(group: Group, seen: GroupObservation, now: float) -> Group:
-    """Follow the grant and the holder's health, and let the holder hand over its copy when the job
-    needs it.
-    """
+    """Follow the grant and the holder's health, and call for its copy when the job needs it."""
     group = _follow_grant(group, seen, now)
     holder = group.membership.copy.holder
     if holder is None:
@@ -60,9 +58,8 @@ def update_copy_holder(group: Group, seen: GroupObservation, now: float) -> Grou
     if group.membership.needs_copy:
         return group
     if _is_needed(group, seen, agent, now):
-        return replace(
-            group.with_membership(leaving=(*group.membership.leaving, holder)), unfetched=()
-        ).with_copy(is_usable=False)
+        group = group.with_membership(leaving=(*group.membership.leaving, holder))
+        return replace(group, unfetched=()).with_copy(is_usable=False)
     is_dismissed = group.membership.copy.must_go and _has_stopped_sending(seen)
     if is_dismissed or group.membership.lost or group.membership.is_untried:
         return _retire(group, now)
@@ -72,8 +69,9 @@ def update_copy_holder(group: Group, seen: GroupObservation, now: float) -> Grou
 def direct_copies(
     group: Group, seen: GroupObservation, now: float
 ) -> tuple[Group, tuple[SendCopies, ...]]:
-    """After a decision, retire a holder whose copy must never be used, and tell the training node
-    where to send.
+    """After a decision, tell the training node where to send its copies.
+
+    Retire a holder whose copy must never be used.
     """
     holder = group.membership.copy.holder
     target = None
@@ -86,12 +84,15 @@ def direct_copies(
         elif agent.status and not group.membership.copy.must_go:
             target = agent.status.inbox
     is_wrong = any(_responds(agent) and _copy_of(agent).to != target for agent in seen.agents[:1])
-    return group, (SendCopies(target),) if is_wrong and group.stage not in _ENDS else ()
+    if is_wrong and group.stage not in _ENDS:
+        return group, (SendCopies(target),)
+    return group, ()
 
 
 def correct_safe_steps(group: Group, ranks: tuple[RankReport, ...]) -> tuple[RankReport, ...]:
-    """The training node knows what its holder has confirmed, but not whether that one is still
-    there.
+    """Report no step as safe on peers while the copy is unusable.
+
+    The training node knows what its holder has confirmed, but not whether it is still there.
     """
     if len(group.spec.nodes) > 1 or group.membership.copy.is_usable:
         return ranks
@@ -101,10 +102,10 @@ def correct_safe_steps(group: Group, ranks: tuple[RankReport, ...]) -> tuple[Ran
 
 
 def _find_agent(holder: NodePlace, seen: GroupObservation) -> AgentObservation:
-    return next(
-        (agent for agent in seen.others if agent.index == holder.index),
-        AgentObservation(holder.index, None),
-    )
+    for agent in seen.others:
+        if agent.index == holder.index:
+            return agent
+    return AgentObservation(holder.index, status=None)
 
 
 def _copy_of(agent: AgentObservation) -> CopyStatus:
@@ -120,8 +121,9 @@ def _responds(agent: AgentObservation) -> bool:
 
 
 def _has_stopped_sending(seen: GroupObservation) -> bool:
-    """That answer shows that the training node has outlived the dismissal, so the copy is not the
-    last good state.
+    """Return whether the training node has answered that it sends no more copies.
+
+    Then it has outlived the dismissal, so the copy is not the last good state.
     """
     return all(_responds(agent) and _copy_of(agent).to is None for agent in seen.agents)
 
@@ -143,16 +145,13 @@ def _measure(group: Group, seen: GroupObservation, now: float) -> Group:
     """
     is_young = group.started_at is None or now - group.started_at < TRAINED_S
     is_changing = bool(group.membership.lost) or group.membership.is_untried or group.stage in _ENDS
-    if (
-        len(group.spec.nodes) > 1
-        or group.spec.trial
-        or is_young
-        or is_changing
-        or _is_barred(group, group.progress.best_step or 0)
-    ):
+    if len(group.spec.nodes) > 1 or group.spec.trial or is_young or is_changing:
+        return group.with_copy(bytes=0)
+    if _is_barred(group, group.progress.best_step or 0):
         return group.with_copy(bytes=0)
     size = max((_copy_of(agent).bytes for agent in seen.agents), default=0)
-    return group.with_copy(bytes=max(group.membership.copy.bytes, -(-2 * size // MIB) * MIB))
+    needed = math.ceil(2 * size / MIB) * MIB
+    return group.with_copy(bytes=max(group.membership.copy.bytes, needed))
 
 
 def _appoint(group: Group) -> Group:
@@ -196,12 +195,16 @@ def _find_problem(seen: GroupObservation, holder: AgentObservation) -> str | Non
     """Return why the holder may not run the job, or why the training node has given up on it."""
     if holder.status is None:
         return None
-    senders = (sender for sender in map(_copy_of, seen.agents) if sender.to == holder.status.inbox)
-    return holder.status.problem or next((sender.problem for sender in senders), None)
+    if holder.status.problem:
+        return holder.status.problem
+    for sender in map(_copy_of, seen.agents):
+        if sender.to == holder.status.inbox:
+            return sender.problem
+    return None
 
 
 def _is_needed(group: Group, seen: GroupObservation, agent: AgentObservation, now: float) -> bool:
-    """Return whether the copy may be newer than all that the lineup and storage can offer."""
+    """Return whether the copy may be newer than all that the active nodes and storage can offer."""
     if agent.node_lost or not group.membership.copy.has_step or group.stage in _ENDS:
         return False
     if group.membership.lost:
@@ -217,8 +220,10 @@ def _is_needed(group: Group, seen: GroupObservation, agent: AgentObservation, no
         )
     if list_lost_agents(seen, now):
         return group.stage in _SAVES or group.membership.is_untried
-    if group.membership.is_untried or not are_all_ranks_stopped(seen):
-        return group.membership.is_untried
+    if group.membership.is_untried:
+        return True
+    if not are_all_ranks_stopped(seen):
+        return False
     return _copy_of(agent).step > max(_find_own_step(group, seen), stored)
 
 
@@ -243,28 +248,23 @@ def _is_discarded(group: Group, step: int) -> bool:
 
 def _retire(group: Group, now: float) -> Group:
     assert group.membership.copy.holder is not None
-    return _forget(
-        group.with_membership(retired=(*group.membership.retired, group.membership.copy.holder)),
-        now,
-    )
+    retired = (*group.membership.retired, group.membership.copy.holder)
+    return _forget(group.with_membership(retired=retired), now)
 
 
 def _forget(group: Group, now: float) -> Group:
     """Drop a retired holder. Say so if the job has lost its last good state with it."""
     copy = group.membership.copy
     assert copy.holder is not None
-    is_unrestored = bool(group.membership.lost) or (
-        group.membership.is_untried
-        and group.stage in _CHOOSES_STATE
-        and not group.membership.leaving
-    )
+    membership = group.membership
+    is_choosing = membership.is_untried and group.stage in _CHOOSES_STATE
+    is_unrestored = bool(membership.lost) or (is_choosing and not membership.leaving)
     if copy.has_step and is_unrestored and group.may_hold_state and group.stage not in _ENDS:
         stored = group.checkpoint_step or group.spec.committed_step
-        instead = (
-            f"the checkpoint of step {stored}"
-            if stored
-            else "its start, because it has no checkpoint yet"
-        )
+        if stored:
+            instead = f"the checkpoint of step {stored}"
+        else:
+            instead = "its start, because it has no checkpoint yet"
         text = (
             "the job has lost both its node and the copy of its state on node "
             f"{copy.holder.label}, so it goes back to {instead}"

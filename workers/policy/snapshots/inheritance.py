@@ -1,5 +1,4 @@
-"""PURE: decides which of the snapshots that nodes inherit from lost attempts belong to the job's
-newest history.
+"""PURE: decides which snapshots from lost attempts belong to the job's newest history.
 
 A step number does not identify a state: after a rollback, the job trains the same steps again. So
 each node reports its ``SnapshotLineage``. The newest one wins. A node that missed only that restart
@@ -30,26 +29,27 @@ def drop_stale_snapshots(group: Group, seen: GroupObservation) -> tuple[DropSnap
     """Return the orders that must be done before the nodes' memory counts."""
     if not has_inherited(group, seen):
         return ()
-    found = list_lineages(seen)
-    newest = max(found, key=lambda lineage: lineage.generation)
-    generations = sorted({lineage.generation for lineage in found})
+    lineages = list_lineages(seen)
+    newest = max(lineages, key=lambda lineage: lineage.generation)
+    generations = sorted({lineage.generation for lineage in lineages})
     if newest.generation[0] < group.spec.attempt and newest.generation < _oldest_valid(group, seen):
         return tuple(DropSnapshots(stale, None) for stale in generations)
-    parents = {lineage.parent for lineage in found if lineage.generation == newest.generation}
+    parents = {lineage.parent for lineage in lineages if lineage.generation == newest.generation}
     return tuple(
         DropSnapshots(stale, newest if stale in parents else None) for stale in generations[:-1]
     )
 
 
 def _oldest_valid(group: Group, seen: GroupObservation) -> GenerationId:
-    """Return the first generation that no other has followed and no rollback has ended, as far as
-    the server and storage know.
+    """Return the first generation that no other has followed and no rollback has ended.
+
+    It goes by what the server and storage know.
     """
-    # Not those that the job started from.
-    own = [found for found in seen.catalog or () if f"/{group.spec.job_id}/" in found.url]
+    # Without the checkpoints that the job started from.
+    checkpoints = [entry for entry in seen.catalog or () if f"/{group.spec.job_id}/" in entry.url]
     stored = [
-        (found.attempt, found.generation + 1 if found.abandoned else found.generation)
-        for found in own
+        (entry.attempt, entry.generation + 1 if entry.abandoned else entry.generation)
+        for entry in checkpoints
     ]
     after_rollbacks = [
         (rollback.attempt, rollback.generation + 1) for rollback in group.protection.rollbacks
