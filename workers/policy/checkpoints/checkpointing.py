@@ -4,8 +4,8 @@
 returns the next actions while ranks train, and ``final_checkpoint`` after they have ended.
 ``coordinator.checkpoint_tasks`` runs the tasks.
 
-    RequestCheckpoint -> ranks pin the step -> SaveCheckpoint -> TryRestore
-    -> Unpin -> ReadBack -> Prune
+    RequestCheckpoint -> ranks pin the step -> SaveCheckpoint -> TryRestore -> UnpinSnapshots
+        -> VerifyCheckpoint -> PruneCheckpoints
 
 One checkpoint is in progress at a time. Snapshots stay pinned until they are stored and tested. Old
 checkpoints are removed only after a newer one was read back without errors. A failure costs the
@@ -19,6 +19,7 @@ from typing import Any
 
 from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.checkpoint_format import parse_base_name
+from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import CheckpointRecord
 from workers.policy.checkpoints.retention import count_older, plan_pruning
 from workers.policy.checkpoints.schedule import (
@@ -72,7 +73,14 @@ def committing_generation(group: Group) -> int | None:
 
 def has_running_task(seen: GroupObservation) -> bool:
     """Return whether a task is running that the next one must wait for."""
-    return any(not (isinstance(t, VerifyCheckpoint) and t.drilled) for t in seen.tasks)
+    return any(not (isinstance(task, VerifyCheckpoint) and task.drilled) for task in seen.tasks)
+
+
+def has_tried_saving(group: Group, step: int) -> bool:
+    """Return whether this generation has saved ``step``, or has just failed to."""
+    key = (group.generation.number, step)
+    is_saved = any((c.generation, c.step) == key for c in group.stored.checkpoints)
+    return is_saved or key == group.checkpointing.failed
 
 
 # while ranks train
@@ -85,17 +93,11 @@ def decide_checkpointing(
 
     If both are done, request another checkpoint.
     """
-    statuses = [a.status for a in seen.agents if a.status is not None]
+    statuses = [agent.status for agent in seen.agents if agent.status is not None]
     leaves_soon = group.generation.move is not None and not group.generation.move.save
-    if (
-        group.stage is not CoordinatorState.TRAINING
-        or leaves_soon
-        or not group.is_stepping
-        or has_running_task(seen)
-        or len(statuses) < len(group.spec.nodes)
-    ):
+    if group.stage is not CoordinatorState.TRAINING or leaves_soon or not group.is_stepping:
         return group, ()
-    if is_only_held(group, seen):
+    if has_running_task(seen) or len(statuses) < len(group.spec.nodes) or is_only_held(group, seen):
         return group, ()
     step, stale = find_common_pin(statuses, group.spec.world_size)
     if step is not None and (group.replicas.bars(step) or is_nan_in_doubt(group, step)):
@@ -103,49 +105,44 @@ def decide_checkpointing(
     trial = _next_trial(group, step)
     if trial is not None:
         return group, (trial,)
-    attempted = {(c.generation, c.step) for c in group.stored.checkpoints} | {
-        group.checkpointing.failed
-    }
-    if (
-        step is not None
-        and step == group.step_to_keep
-        and (group.generation.number, step) not in attempted
-    ):
+    if step is not None and step == group.step_to_keep and not has_tried_saving(group, step):
         return group, (SaveCheckpoint(group.generation.number, step),)
     waits = now < group.checkpointing.retry_at or seen.storage_hangs
     pins = stale if step is None else {step}
-    done = {
-        s
-        for s in pins
-        if (group.generation.number, s) in attempted
-        or s <= (group.checkpoint_step or 0)
-        or (s == step and waits)
-    }
+    stored_step = group.checkpoint_step or 0
+    done = {pin for pin in pins if has_tried_saving(group, pin) or pin <= stored_step}
+    if step is not None and waits:
+        done.add(step)
     check = plan_read_back(group)
-    if done or check is not None:
-        return group, (*_unpin(done), *(() if check is None else (check,)))
+    if check is not None:
+        return group, (*_unpin(done), check)
+    if done:
+        return group, _unpin(done)
     if step is not None:
         return group, (SaveCheckpoint(group.generation.number, step),)
     if stale:
         return _record_missed_step(group, now, min(stale)), _unpin(stale)
-    ranks = [r for s in statuses for r in s.ranks if not r.serves]
+    if waits:
+        return group, ()
+    return _request_if_due(group, statuses, now)
+
+
+def _request_if_due(
+    group: Group, statuses: list[AgentStatus], now: float
+) -> tuple[Group, tuple[RequestCheckpoint, ...]]:
+    ranks = [rank for status in statuses for rank in status.ranks if not rank.serves]
     is_missed = (
         group.checkpointing.missed
         or has_hold_cost_checkpoint(group)
         or has_restart_cost_checkpoint(group)
     )
     # A rank pins only one step at a time.
-    makes_up = is_missed and not any(s.pinned for s in statuses)
-    wanted = (
-        None
-        if waits
-        else choose_checkpoint_step(group, ranks, group.checkpointing.asked, now, makes_up)
-    )
+    makes_up = is_missed and not any(status.pinned for status in statuses)
+    wanted = choose_checkpoint_step(group, ranks, group.checkpointing.asked, now, missed=makes_up)
     if wanted is None:
         return group, ()
-    return _note(group, asked=(group.generation.number, wanted), missed=False), (
-        RequestCheckpoint(wanted),
-    )
+    group = _note(group, asked=(group.generation.number, wanted), missed=False)
+    return group, (RequestCheckpoint(wanted),)
 
 
 def _record_missed_step(group: Group, now: float, step: int) -> Group:
@@ -176,12 +173,9 @@ def _next_trial(group: Group, pinned: int | None) -> TryRestore | None:
     """
     newest = _newest_checkpoint(group)
     state = group.checkpointing
-    if (
-        newest is None
-        or state.restores
-        or state.tried == newest.url
-        or (newest.generation, newest.step) != (group.generation.number, pinned)
-    ):
+    if newest is None or state.restores or state.tried == newest.url:
+        return None
+    if (newest.generation, newest.step) != (group.generation.number, pinned):
         return None
     return TryRestore(newest.url, newest.step)
 
@@ -199,7 +193,10 @@ def plan_read_back(group: Group) -> VerifyCheckpoint | None:
 
 
 def _newest_checkpoint(group: Group) -> CheckpointRecord | None:
-    return next((c for c in group.stored.checkpoints[-1:] if not group.has_abandoned(c)), None)
+    checkpoints = group.stored.checkpoints
+    if not checkpoints or group.has_abandoned(checkpoints[-1]):
+        return None
+    return checkpoints[-1]
 
 
 def _unpin(steps: set[int]) -> tuple[UnpinSnapshots, ...]:
@@ -217,28 +214,28 @@ def apply_task_results(group: Group, seen: GroupObservation, now: float) -> Grou
 
     Return also the tasks that follow at once.
     """
-    follow: tuple[CheckpointTask, ...] = ()
+    next_tasks: tuple[CheckpointTask, ...] = ()
     for result in seen.results:
         match result:
             case CheckpointSaved():
-                group, more = _take_saved(group, seen, result, now)
+                group, tasks = _take_saved(group, seen, result, now)
             case RestoreTried():
                 group = _take_trial(group, result, now)
-                more = ()
+                tasks = ()
             case CheckpointVerified():
-                group, more = _take_read(group, result, now)
+                group, tasks = _take_read(group, result, now)
             case CheckpointsPruned():
                 group = _take_pruned(group, result, now)
-                more = ()
+                tasks = ()
             case TaskFailed(is_full=True) if count_older(group, now):
-                group, more = _free_storage(_take_failure(group, result, now), now)
+                group, tasks = _free_storage(_take_failure(group, result, now), now)
             case TaskFailed():
                 group = _take_failure(group, result, now)
-                more = ()
+                tasks = ()
             case _:
                 continue
-        follow += more
-    return group, follow
+        next_tasks += tasks
+    return group, next_tasks
 
 
 def _take_saved(
@@ -247,30 +244,24 @@ def _take_saved(
     record = result.record
     if parse_base_name(record.url):
         return _note(group, base_generation=record.generation), ()
-    if (
-        result.late
-        and group.result.outcome is None
-        and committing_generation(group) != record.generation
-    ):
+    may_commit = committing_generation(group) == record.generation
+    if result.late and group.result.outcome is None and not may_commit:
         return group, (PruneCheckpoints((record.url,)),)
     group = _note(group, failures=0, retry_at=0.0, missed=False)
     if group.storage_wait is not None and group.stage in COMMITS_IN:
         group = replace(group, storage_wait=None, since=now)
     if any(c.url == record.url for c in group.stored.checkpoints):
         return group, ()
-    # Forget a saved one before its record drops out.
+    # Forget a differing step that is saved, before its record drops out.
     group = group.with_verification(differing_step=group.step_to_keep)
     group = group.with_stored(checkpoints=(*group.stored.checkpoints, record)[-KEPT_RECORDS:])
     size = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
-    size += (
-        f". Of these, {record.frozen_bytes / 2**20:.1f} MiB are frozen and stored once per job"
-        if record.frozen_bytes
-        else ""
-    )
+    if record.frozen_bytes:
+        frozen_mib = record.frozen_bytes / 2**20
+        size += f". Of these, {frozen_mib:.1f} MiB are frozen and stored once per job"
     remark = UNCOMPARED if is_uncompared(group, seen, record.step) else ""
-    return group.with_event(
-        now, EventReason.CHECKPOINT_COMMITTED, f"step {record.step}: {size}{remark}"
-    ), ()
+    text = f"step {record.step}: {size}{remark}"
+    return group.with_event(now, EventReason.CHECKPOINT_COMMITTED, text), ()
 
 
 def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
@@ -286,20 +277,20 @@ def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
     group = _note(group, restores=not problems)
     if problems:
         damage = next((trial.problem for trial in trials if trial.damaged), None)
-        group = group if damage is None else group.checked(now, url, damage)
+        if damage is not None:
+            group = group.checked(now, url, damage)
         return group.with_event(
             now,
             EventReason.CHECKPOINT_UNVERIFIED,
             f"step {step}: a restart from this checkpoint would fail. {'; '.join(problems)}",
         )
-    found = (
-        "identical to the snapshot"
-        if all(trial.compared for trial in trials)
-        else "checksums match (the snapshot was gone)"
-    )
+    if all(trial.compared for trial in trials):
+        finding = "identical to the snapshot"
+    else:
+        finding = "checksums match (the snapshot was gone)"
     seconds = max(trial.seconds for trial in trials)
     text = (
-        f"step {step}: read back in {seconds:.2f} s, {found}. "
+        f"step {step}: read back in {seconds:.2f} s, {finding}. "
         "This tests the files, not whether your script saves all that it needs"
     )
     return group.with_event(now, EventReason.RESTORE_TESTED, text)
@@ -322,12 +313,11 @@ def _take_read(group: Group, result: CheckpointVerified, now: float) -> GroupWit
         )
     if drilled:
         return group, ()
-    urls = (
-        plan_pruning(group, url, result.found, result.kept_steps, count_older(group, now))
-        if damage is None
-        else ()
-    )
-    return _note(group, read_back=url), (PruneCheckpoints(urls),) if urls else ()
+    urls: tuple[str, ...] = ()
+    if damage is None:
+        urls = plan_pruning(group, url, result.found, result.kept_steps, count_older(group, now))
+    tasks = (PruneCheckpoints(urls),) if urls else ()
+    return _note(group, read_back=url), tasks
 
 
 def _free_storage(group: Group, now: float) -> GroupWithTasks:
@@ -336,7 +326,8 @@ def _free_storage(group: Group, now: float) -> GroupWithTasks:
     As always, retention first reads the newest one back.
     """
     newest = _newest_checkpoint(group)
-    url = newest.url if newest else group.restore and group.restore.url
+    restored_url = group.restore.url if group.restore else None
+    url = newest.url if newest else restored_url
     if not url or group.checkpointing.restores is False:
         return group, ()
     group = _note(group, full_at=(*group.checkpointing.full_at[-1:], now))
@@ -352,7 +343,7 @@ def _take_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
             f"{problem}. KeepStep tries again after each checkpoint",
         )
     pruned = (*group.stored.pruned, *result.urls)[-KEPT_RECORDS:]
-    # Or each save and report would carry them.
+    # Forget old records of removed checkpoints, or each save and report would carry them.
     forgotten = {c.url for c in group.stored.checkpoints[:-RECENT_RECORDS]}.intersection(pruned)
     checkpoints = tuple(c for c in group.stored.checkpoints if c.url not in forgotten)
     return group.with_stored(
@@ -363,7 +354,7 @@ def _take_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
 
 
 def _take_failure(group: Group, failed: TaskFailed, now: float) -> Group:
-    """Record a failed task. After a failed save, wait before the next one, longer each time."""
+    """Record a failed task."""
     match failed.task:
         case SaveCheckpoint(generation, step, is_base=True):
             text = (
@@ -381,25 +372,8 @@ def _take_failure(group: Group, failed: TaskFailed, now: float) -> Group:
                 f"step {step} is not saved yet: {failed.problem}",
                 retry_at=now + storage_backoff_s(waited_s),
             )
-        case SaveCheckpoint(generation, step, last):
-            text = f"step {step}: {failed.problem}"
-            group = _note(group, failed=(generation, step))
-            if not (failed.unwanted or failed.unusable):
-                failures = group.checkpointing.failures + 1
-                group = _note(
-                    group, failures=failures, retry_at=now + checkpoint_backoff_s(failures)
-                )
-            if last and failed.unusable:
-                group = _note(group, last_unusable=(*group.checkpointing.last_unusable, step))
-                text += ". KeepStep saves an older step instead, if all ranks have one"
-            elif last:
-                tries = group.checkpointing.last_tries + 1
-                group = _note(
-                    group,
-                    last_tries=tries,
-                    last_problem=None if failed.agent_died and tries < LAST_TRIES else text,
-                )
-            return group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
+        case SaveCheckpoint():
+            return _take_failed_save(group, failed.task, failed, now)
         case TryRestore(url, step):
             text = f"step {step}: the restore test did not finish: {failed.problem}"
             return _note(group, tried=url).with_event(now, EventReason.CHECKPOINT_UNVERIFIED, text)
@@ -426,13 +400,30 @@ def _take_failure(group: Group, failed: TaskFailed, now: float) -> Group:
             )
 
 
+def _take_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, now: float) -> Group:
+    """Record a failed save. Wait before the next one, longer each time."""
+    text = f"step {task.step}: {failed.problem}"
+    group = _note(group, failed=(task.generation, task.step))
+    if not (failed.unwanted or failed.unusable):
+        failures = group.checkpointing.failures + 1
+        group = _note(group, failures=failures, retry_at=now + checkpoint_backoff_s(failures))
+    if task.last and failed.unusable:
+        group = _note(group, last_unusable=(*group.checkpointing.last_unusable, task.step))
+        text += ". KeepStep saves an older step instead, if all ranks have one"
+    elif task.last:
+        tries = group.checkpointing.last_tries + 1
+        may_retry = failed.agent_died and tries < LAST_TRIES
+        group = _note(group, last_tries=tries, last_problem=None if may_retry else text)
+    return group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
+
+
 def _note(group: Group, **changes: Any) -> Group:
     return replace(group, checkpointing=replace(group.checkpointing, **changes))
 
 
 def _add_event_once(group: Group, now: float, reason: EventReason, text: str) -> Group:
     known = any(
-        (e.reason, e.message, e.generation) == (reason, text, group.generation.number)
-        for e in group.log.events
+        (event.reason, event.message, event.generation) == (reason, text, group.generation.number)
+        for event in group.log.events
     )
     return group if known else group.with_event(now, reason, text)

@@ -11,7 +11,11 @@ from dataclasses import replace
 
 from keepstep.reasons import Reason
 from workers.contract.agent_messages import RestoreOrder
-from workers.policy.checkpoints.checkpointing import has_running_task, plan_read_back
+from workers.policy.checkpoints.checkpointing import (
+    has_running_task,
+    has_tried_saving,
+    plan_read_back,
+)
 from workers.policy.integrity.verification import choose_repeat_base
 from workers.policy.model.actions import ChangeActiveNodes, CoordinatorAction, StopRanks
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
@@ -41,23 +45,22 @@ FinalSaveResult = tuple[CoordinatorAction, ...] | str | None
 
 
 def save_final_checkpoint(group: Group, seen: GroupObservation, now: float) -> FinalSaveResult:
-    """Return the next actions (empty: wait), a message if the newest state cannot be saved, or None
-    when it is stored.
+    """Take the next step toward the final checkpoint.
+
+    Return actions (empty: wait), a message if the state cannot be saved, or None once it is stored.
     """
     base_tasks = {task for task in seen.tasks if isinstance(task, SaveCheckpoint) and task.is_base}
-    last = _save_newest(group, replace(seen, tasks=seen.tasks - base_tasks), now)
-    if last is not None or not _wants_base(group, seen, now):
-        return last
+    result = _save_newest(group, replace(seen, tasks=seen.tasks - base_tasks), now)
+    if result is not None or not _wants_base(group, seen, now):
+        return result
     return () if base_tasks else _save_base(group, seen)
 
 
 def _wants_base(group: Group, seen: GroupObservation, now: float) -> bool:
     """Return whether the job is being suspended or preempted, and can afford one more write."""
-    if (
-        group.stage is not CoordinatorState.SAVING
-        or group.result.outcome is not None
-        or group.checkpointing.base_generation == group.generation.number
-    ):
+    if group.stage is not CoordinatorState.SAVING or group.result.outcome is not None:
+        return False
+    if group.checkpointing.base_generation == group.generation.number:
         return False
     is_urgent = group.membership.vacate is not None and group.membership.vacate.urgent
     if is_urgent or list_lost_agents(seen, now) or now - group.since > FINAL_SAVE_S:
@@ -67,22 +70,16 @@ def _wants_base(group: Group, seen: GroupObservation, now: float) -> bool:
 
 def _save_base(group: Group, seen: GroupObservation) -> tuple[CoordinatorAction, ...] | None:
     """Save the snapshot from which the next attempt should repeat a step, if all ranks have it."""
-    newest = group.stored.checkpoints[-1] if group.stored.checkpoints else None
-    if (
-        newest is None
-        or newest.generation != group.generation.number
-        or newest.url in group.stored.damaged
-    ):
+    if not group.stored.checkpoints:
+        return None
+    newest = group.stored.checkpoints[-1]
+    if newest.generation != group.generation.number or newest.url in group.stored.damaged:
         return None
     headers = [header for agent in seen.agents if agent.status for header in agent.status.sketches]
-    complete = {
-        step
-        for step in {header.base_step for header in headers}
-        if is_in_all_slots(group, seen, step)
-    }
-    step = choose_repeat_base(
-        group, newest.step, [header for header in headers if header.base_step in complete]
-    )
+    base_steps = {header.base_step for header in headers}
+    complete = {step for step in base_steps if is_in_all_slots(group, seen, step)}
+    usable = [header for header in headers if header.base_step in complete]
+    step = choose_repeat_base(group, newest.step, usable)
     return None if step is None else (SaveCheckpoint(group.generation.number, step, is_base=True),)
 
 
@@ -91,42 +88,36 @@ def _save_newest(group: Group, seen: GroupObservation, now: float) -> FinalSaveR
     if not absent and group.result.reason == Reason.STORAGE_UNAVAILABLE:
         absent = dict.fromkeys(nodes_without_storage(group, seen), NO_STORAGE)
     seen = replace(seen, agents=tuple(a for a in seen.agents if a.index not in absent))
-    newest = (
-        find_state_in_memory(group, seen, group.checkpointing.last_unusable)
-        if list_checkpoint_writers(group, seen)
-        else None
-    )
+    newest = None
+    if list_checkpoint_writers(group, seen):
+        newest = find_state_in_memory(group, seen, group.checkpointing.last_unusable)
     earlier = group.spec.committed_step if has_inherited(group, seen) else 0
     is_stored = newest is not None and newest.step <= (group.checkpoint_step or earlier)
-    last: FinalSaveResult = _prepare(group, seen)
-    if last is None and (newest is not None or (group.is_rolling_back and not absent)):
-        last = _write_kept(group, seen, newest)
-    if last is None:
-        last = (
-            _conclude(group, newest, absent)
-            if newest is None or is_stored
-            else _write(group, seen, newest, absent)
-        )
-    if (
-        isinstance(last, tuple)
-        and group.storage_wait is not None
-        and group.may_wait_to_save
-        and not is_stored
-    ):
-        return last if now >= group.storage_wait.retry_at else ()
-    if isinstance(last, tuple) and _is_overdue(group, seen, now):
-        return (
-            _shortfall(group, absent) if is_stored else f"not written within {FINAL_SAVE_S:.0f} s"
-        )
-    return last
+    result: FinalSaveResult = _prepare(group, seen)
+    if result is None and (newest is not None or (group.is_rolling_back and not absent)):
+        result = _write_kept(group, seen, newest)
+    if result is None:
+        if newest is None or is_stored:
+            result = _conclude(group, newest, absent)
+        else:
+            result = _write(group, seen, newest, absent)
+    if not isinstance(result, tuple):
+        return result
+    if group.storage_wait is not None and group.may_wait_to_save and not is_stored:
+        return result if now >= group.storage_wait.retry_at else ()
+    if not _is_overdue(group, seen, now):
+        return result
+    return _shortfall(group, absent) if is_stored else f"not written within {FINAL_SAVE_S:.0f} s"
 
 
 def _is_overdue(group: Group, seen: GroupObservation, now: float) -> bool:
-    """A write ends by itself if it stalls, so only a request to end the group cuts it short."""
+    """Return whether to give up on the final checkpoint.
+
+    A write ends by itself if it stalls, so only a request to end the group cuts it short.
+    """
     is_cut_short = group.end is not None and now - group.end.at > FINAL_SAVE_S
-    return now - group.since > FINAL_SAVE_S and (
-        is_cut_short or not any(isinstance(task, SaveCheckpoint) for task in seen.tasks)
-    )
+    is_writing = any(isinstance(task, SaveCheckpoint) for task in seen.tasks)
+    return now - group.since > FINAL_SAVE_S and (is_cut_short or not is_writing)
 
 
 def _find_absent_nodes(group: Group, seen: GroupObservation, now: float) -> dict[int, str]:
@@ -135,12 +126,15 @@ def _find_absent_nodes(group: Group, seen: GroupObservation, now: float) -> dict
         return dict.fromkeys(group.spec.active_indexes, GONE)
     has_waited = group.result.reason in AFTER_WAITING
     is_late = has_waited or now - group.since > AGENT_RETURN_S
-    stuck = {
-        a.index: STUCK
-        for a in seen.agents
-        if is_late and a.status and (a.status.stuck or (has_waited and not a.status.stopped))
-    }
-    return stuck | {a.index: GONE for a in list_lost_agents(seen, now) if is_late or a.node_lost}
+    absent = {}
+    for agent in seen.agents:
+        status = agent.status
+        if is_late and status and (status.stuck or (has_waited and not status.stopped)):
+            absent[agent.index] = STUCK
+    for agent in list_lost_agents(seen, now):
+        if is_late or agent.node_lost:
+            absent[agent.index] = GONE
+    return absent
 
 
 def nodes_without_storage(group: Group, seen: GroupObservation) -> list[int]:
@@ -153,54 +147,37 @@ def nodes_without_storage(group: Group, seen: GroupObservation) -> list[int]:
     if not 0 < len(failing) < len(seen.agents):
         return []
     newest = find_state_in_memory(group, seen)
-    of_others = find_state_in_memory(
-        group, replace(seen, agents=tuple(a for a in seen.agents if a.index not in failing))
-    )
-    return (
-        sorted(failing)
-        if newest is not None and of_others is not None and of_others.step == newest.step
-        else []
-    )
+    others = tuple(agent for agent in seen.agents if agent.index not in failing)
+    of_others = find_state_in_memory(group, replace(seen, agents=others))
+    if newest is None or of_others is None or of_others.step != newest.step:
+        return []
+    return sorted(failing)
 
 
 def _prepare(group: Group, seen: GroupObservation) -> tuple[CoordinatorAction, ...] | None:
     """Return what must happen before the nodes' reports of their memory count. None: nothing."""
-    if not all(
-        a.missing_since is None
-        and a.status
-        and a.status.stopped
-        and a.status.fenced >= group.generation.number
-        for a in seen.agents
-    ):
-        return (StopRanks(group.generation.number),)
-    if has_running_task(seen) or any(
-        a.status is None or a.missing_since is not None
-        for a in list_checkpoint_writers(group, seen)
-    ):
+    for agent in seen.agents:
+        status = agent.status
+        has_stopped = status and status.stopped and status.fenced >= group.generation.number
+        if agent.missing_since is not None or not has_stopped:
+            return (StopRanks(group.generation.number),)
+    if has_running_task(seen):
         return ()
-    if any(
-        a.status and a.status.lineup not in (None, group.spec.active_nodes_hash)
-        for a in list_state_holders(group, seen)
-    ):
-        return (ChangeActiveNodes(group.spec.active_indexes),)
+    for agent in list_checkpoint_writers(group, seen):
+        if agent.status is None or agent.missing_since is not None:
+            return ()
+    for agent in list_state_holders(group, seen):
+        if agent.status and agent.status.lineup not in (None, group.spec.active_nodes_hash):
+            return (ChangeActiveNodes(group.spec.active_indexes),)
     return drop_stale_snapshots(group, seen) or None
 
 
 def _write_kept(
     group: Group, seen: GroupObservation, newest: RestoreOrder | None
 ) -> FinalSaveResult:
-    """Save the state from before a resume that differed, if the ranks have ended before that was
-    done.
-    """
+    """Save the state from before a resume that differed, if the ranks ended before it was saved."""
     step = group.step_to_keep
-    attempted = {(c.generation, c.step) for c in group.stored.checkpoints} | {
-        group.checkpointing.failed
-    }
-    if (
-        step is None
-        or (newest and step >= newest.step)
-        or (group.generation.number, step) in attempted
-    ):
+    if step is None or (newest and step >= newest.step) or has_tried_saving(group, step):
         return None
     # A rollback that abandons this step also forgets it.
     is_held = is_in_all_slots(group.with_protection(rollbacks=()), seen, step)
@@ -218,21 +195,12 @@ def _write(
         )
     if group.checkpointing.last_problem is not None:
         return group.checkpointing.last_problem
-    bad = next(
-        (
-            c.url
-            for c in group.stored.checkpoints
-            if (c.generation, c.step) == (group.generation.number, step)
-        ),
-        None,
-    )
-    if bad:
-        return f"step {step}: the checkpoint at {bad} is damaged"
-    return (
-        SaveCheckpoint(
-            group.generation.number, step, True, frozenset(absent), plan_repairs(group, seen, step)
-        ),
-    )
+    generation = group.generation.number
+    for checkpoint in group.stored.checkpoints:
+        if (checkpoint.generation, checkpoint.step) == (generation, step):
+            return f"step {step}: the checkpoint at {checkpoint.url} is damaged"
+    repairs = plan_repairs(group, seen, step)
+    return (SaveCheckpoint(generation, step, last=True, absent=frozenset(absent), repairs=repairs),)
 
 
 def _conclude(group: Group, newest: RestoreOrder | None, absent: dict[int, str]) -> FinalSaveResult:
@@ -258,7 +226,7 @@ def _shortfall(group: Group, absent: dict[int, str]) -> str | None:
         return f"it would mix replicas that differ{instead}"
     if unusable:
         return f"a snapshot of step {unusable[0]} was damaged{instead}"
-    is_short = group.stage is CoordinatorState.FINISHING and (group.progress.best_step or 0) > (
-        stored or 0
-    )
-    return absent[min(absent)] + instead if absent and is_short else None
+    lacks_steps = (group.progress.best_step or 0) > (stored or 0)
+    if absent and lacks_steps and group.stage is CoordinatorState.FINISHING:
+        return absent[min(absent)] + instead
+    return None

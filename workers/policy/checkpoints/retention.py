@@ -20,7 +20,8 @@ FULL_S = 6 * 3600.0  # for this long after the last time
 
 def count_older(group: Group, now: float) -> int:
     """Return how many older checkpoints storage can afford."""
-    return OLDER[sum(now - at < FULL_S for at in group.checkpointing.full_at)]
+    recently_full = [at for at in group.checkpointing.full_at if now - at < FULL_S]
+    return OLDER[len(recently_full)]
 
 
 def plan_pruning(
@@ -41,58 +42,52 @@ def plan_pruning(
     damaged = group.stored.damaged | {
         c.url for c in found if c.problem is not None and c.problem.why is RestoreRejection.DAMAGED
     }
-    # Training ranks no longer need it.
+    # Once the ranks train, they no longer need the restored checkpoint.
     restoring = None if group.generation.training or group.restore is None else group.restore.url
-    ways_back = _find_ways_back(
-        group, [c for c in found if c.manifest and c.url not in damaged], older
-    )
+    valid = [c for c in found if c.manifest and c.url not in damaged]
+    ways_back = _find_ways_back(group, valid, older)
     in_use = {restoring, *ways_back, *_find_kept(found, {*kept_steps, group.stored.kept_step})}
     removed = select_removable(
         [c.url for c in found if c.manifest],
         group.spec.checkpoint.keep_last,
-        {newest},
-        in_use,
-        damaged,
+        verified={newest},
+        in_use=in_use,
+        damaged=damaged,
     )
     # Older folders without a manifest are left from an interrupted write or removal.
-    behind = next((index for index, c in enumerate(found) if c.url == newest), len(found))
-    return (
-        *abandoned,
-        *removed,
-        *(c.url for c in found[behind:] if not c.manifest and c.url not in in_use),
-    )
+    newest_index = next((index for index, c in enumerate(found) if c.url == newest), len(found))
+    leftovers = [c.url for c in found[newest_index:] if not c.manifest and c.url not in in_use]
+    return (*abandoned, *removed, *leftovers)
 
 
-def _find_ways_back(group: Group, sound: Sequence[CatalogEntry], older: int) -> set[str]:
+def _find_ways_back(group: Group, valid: Sequence[CatalogEntry], older: int) -> set[str]:
     """Return the URLs that a rollback or the user may need.
 
     If all are ruined, they hold NaN on purpose.
     """
-    good = [c for c in sound if not c.ruined] or sound
+    good = [c for c in valid if not c.ruined] or valid
     last = max(KEEP_AT_LEAST, group.spec.checkpoint.keep_last)
-    kept = [
-        *thin_checkpoints(good, last, older),
-        *[c for c in good if c.finite and c.problem is None][:1],
-    ]
+    kept = thin_checkpoints(good, last, older)
+    kept += [c for c in good if c.finite and c.problem is None][:1]
     for step in group.protection.good_steps:
         kept += [c for c in good if c.step <= step][:1]
         # Its NaN may have nothing to do with the alarm.
-        kept += [c for c in sound if c.step <= step][:1]
+        kept += [c for c in valid if c.step <= step][:1]
     return {c.url for c in kept}
 
 
 def thin_checkpoints(
     newest_first: Sequence[CatalogEntry], last: int, older: int
 ) -> list[CatalogEntry]:
-    """Return the ``last`` newest checkpoints and ``older`` more, whose distances from the newest
-    grow by similar factors.
+    """Return the ``last`` newest checkpoints and ``older`` more.
 
-    It drops the one whose neighbors are closest, so each has time to grow old. Step 0 counts as the
-    oldest neighbor.
+    Their distances from the newest grow by similar factors. It drops the one whose neighbors are
+    closest, so each has time to grow old. Step 0 counts as the oldest neighbor.
     """
     kept = list(newest_first)
     while len(kept) > last + older:
-        distances = [max(1, kept[0].step - step) for step in (*(c.step for c in kept), 0)]
+        steps = [checkpoint.step for checkpoint in kept] + [0]
+        distances = [max(1, steps[0] - step) for step in steps]
         gaps = {
             index: distances[index + 1] / distances[index - 1] for index in range(last, len(kept))
         }
@@ -101,7 +96,7 @@ def thin_checkpoints(
 
 
 def _find_kept(newest_first: Sequence[CatalogEntry], steps: Collection[int | None]) -> list[str]:
-    """Return at most two URLs.
+    """Return the URLs of the newest and the oldest checkpoint among ``steps``.
 
     Of several checkpoints of one step, the oldest has the state from before the restart.
     """
@@ -121,12 +116,12 @@ def select_removable(
 
     ``verified``: read back without errors; ``damaged``: do not count towards ``keep_last``.
     """
-    sound = [url for url in newest_first if url not in damaged]
-    proven = next((i for i, url in enumerate(sound) if url in verified), None)
-    if proven is None:
+    valid = [url for url in newest_first if url not in damaged]
+    verified_index = next((i for i, url in enumerate(valid) if url in verified), None)
+    if verified_index is None:
         return []
-    kept = sound[: max(KEEP_AT_LEAST, keep_last, proven + 1)]
-    if len(kept) == len(sound):
+    kept = valid[: max(KEEP_AT_LEAST, keep_last, verified_index + 1)]
+    if len(kept) == len(valid):
         return []
     oldest_kept = newest_first.index(kept[-1])
     return [url for url in reversed(newest_first[oldest_kept + 1 :]) if url not in in_use]

@@ -12,8 +12,8 @@ from workers.policy.heartbeats import heartbeat_s
 from workers.policy.model.group import Group
 from workers.policy.model.observation import AgentObservation
 
-# Request a step this far ahead: one for the age of the reports, one for the request to reach every
-# rank.
+# Request a step this many heartbeats ahead: one for the age of the reports, one for the request to
+# reach every rank.
 LEAD_HEARTBEATS = 2
 RETRY_S = 10.0
 RETRY_MAX_S = 600.0
@@ -25,20 +25,20 @@ def find_common_pin(
     statuses: Sequence[AgentStatus], world_size: int
 ) -> tuple[int | None, set[int]]:
     """Return (the step that every rank has pinned, steps that only some ranks can pin any more)."""
-    pins = {rank: step for s in statuses for rank, step in s.pinned.items()}
+    pins = {rank: step for status in statuses for rank, step in status.pinned.items()}
     if not pins:
         return None, set()
     newest = max(pins.values())
     ready = len(pins) == world_size and set(pins.values()) == {newest}
     passed = {
         rank.rank
-        for s in statuses
-        for rank in s.ranks
+        for status in statuses
+        for rank in status.ranks
         if rank.rank not in pins and (rank.step or 0) > newest + 1
     }
-    stale = {step for step in pins.values() if step < newest} | (
-        {newest} if passed and not ready else set()
-    )
+    stale = {step for step in pins.values() if step < newest}
+    if passed and not ready:
+        stale.add(newest)
     return (newest if ready else None), stale
 
 
@@ -51,11 +51,11 @@ def sum_save_progress(agents: Iterable[AgentObservation]) -> SaveProgress | None
     ]
     if not parts:
         return None
-    step = max(p.step for p in parts)
+    step = max(part.step for part in parts)
     return SaveProgress(
         step,
-        sum(p.bytes for p in parts if p.step == step),
-        sum(p.total_bytes for p in parts if p.step == step),
+        sum(part.bytes for part in parts if part.step == step),
+        sum(part.total_bytes for part in parts if part.step == step),
     )
 
 
@@ -70,15 +70,16 @@ def choose_checkpoint_step(
 
     ``asked``: (generation, step) of the last request.
     """
-    every = (
-        -math.inf if missed and not _pins_soon(group, ranks) else checkpoint_interval_s(group, now)
-    )
+    is_due_now = missed and not _pins_soon(group, ranks)
+    interval_s = -math.inf if is_due_now else checkpoint_interval_s(group, now)
     steps = [r.step for r in ranks if r.step]
-    if every is None or not steps or len(steps) < group.spec.world_size:
+    if interval_s is None or not steps or len(steps) < group.spec.world_size:
         return None
     begun = group.started_at or max(r.first_step_at or now for r in ranks)
     last = group.stored.checkpoints[-1].committed_at if group.stored.checkpoints else begun
-    if now - last < every or (asked[0] == group.generation.number and min(steps) <= asked[1]):
+    asked_generation, asked_step = asked
+    is_pending = asked_generation == group.generation.number and min(steps) <= asked_step
+    if now - last < interval_s or is_pending:
         return None
     return choose_future_step(ranks)
 
@@ -86,10 +87,9 @@ def choose_checkpoint_step(
 def _pins_soon(group: Group, ranks: Sequence[RankReport]) -> bool:
     """Return whether ``every_steps`` brings a checkpoint before a request could."""
     every = group.spec.checkpoint.every_steps
-    return (
-        isinstance(every, int)
-        and choose_future_step(ranks) // every > min(r.step or 0 for r in ranks) // every
-    )
+    if not isinstance(every, int):
+        return False
+    return choose_future_step(ranks) // every > min(rank.step or 0 for rank in ranks) // every
 
 
 def choose_future_step(ranks: Sequence[RankReport]) -> int:
@@ -110,8 +110,9 @@ def storage_backoff_s(waited_s: float) -> float:
 
 
 def has_restart_cost_checkpoint(group: Group) -> bool:
-    """Return whether the last periodic checkpoint before the restored step is missing, and none was
-    tried since the restart.
+    """Return whether the last periodic checkpoint before the restored step is missing.
+
+    False once another was requested since the restart.
     """
     restore = group.restore
     every = group.spec.checkpoint.every_steps
@@ -125,22 +126,18 @@ def has_restart_cost_checkpoint(group: Group) -> bool:
 
 
 def checkpoint_interval_s(group: Group, now: float) -> float | None:
-    """Return the seconds from one checkpoint to the next request; None if checkpoints depend only
-    on steps.
-    """
+    """Return the seconds from a checkpoint to the next request. None if only steps count."""
     policy = group.spec.checkpoint
     fixed = None if policy.every_seconds == "auto" else policy.every_seconds
     if "auto" not in (policy.every_steps, policy.every_seconds):
         return fixed
     failures = [
-        f
-        for f in group.history.failures
-        if f.at > now - group.spec.restart.window_s and not f.is_drill
+        failure
+        for failure in group.history.failures
+        if failure.at > now - group.spec.restart.window_s and not failure.is_drill
     ]
-    begun = min(
-        [f.at for f in failures] + [group.started_at if group.started_at is not None else now]
-    )
-    auto = auto_interval(
-        [c.write_seconds for c in group.stored.checkpoints], now - begun, len(failures)
-    )
+    started_at = group.started_at if group.started_at is not None else now
+    begun = min([failure.at for failure in failures] + [started_at])
+    write_seconds = [checkpoint.write_seconds for checkpoint in group.stored.checkpoints]
+    auto = auto_interval(write_seconds, now - begun, len(failures))
     return auto if fixed is None else min(auto, fixed)
