@@ -1,6 +1,4 @@
-"""PURE: decides what follows when the weights become NaN, or the loss stays far above its earlier
-level.
-"""
+"""PURE: decides what follows when the weights become NaN, or the loss rises and stays high."""
 
 from __future__ import annotations
 
@@ -29,12 +27,13 @@ PATIENCE_STEPS = 100
 PATIENCE_S = 600.0
 _WEIGHTS = "keepstep:weights"  # in ``Generation.nonfinite``
 _MAY_RESTART = (CoordinatorState.TRAINING, CoordinatorState.FINISHING)
+# The group has chosen its next state, or its outcome.
 _HAS_CHOSEN = (
     CoordinatorState.STAGING,
     CoordinatorState.LAUNCHING,
     CoordinatorState.CLOSING,
     CoordinatorState.ENDED,
-)  # its next state, or its outcome
+)
 
 
 @dataclass(frozen=True)
@@ -59,23 +58,17 @@ def handle_divergence(group: Group, seen: GroupObservation, now: float) -> Trans
         or _find_in_checkpoint(group, ranks)
         or _find_in_metrics(group, ranks)
     )
-    if (
-        nan
-        and group.log.nan_generation != group.generation.number
-        and not _may_recover(group, ranks)
-    ):
-        return (
-            None
-            if _saves_good_state(group, seen, nan.step - nan.lag)
-            else _handle_nan(group, nan, now)
-        )
-    for rise in (agent.status.rise for agent in seen.agents if agent.status):
-        if (
-            rise
-            and rise.generation > abandoned
-            and (rise.generation, rise.good_step) > group.log.last_rise
-            and not _had_alarm(group, rise)
-        ):
+    is_handled = group.log.nan_generation == group.generation.number
+    if nan and not is_handled and not _may_recover(group, ranks):
+        if _saves_good_state(group, seen, nan.step - nan.lag):
+            return None
+        return _handle_nan(group, nan, now)
+    for agent in seen.agents:
+        rise = agent.status.rise if agent.status else None
+        if not rise or rise.generation <= abandoned:
+            continue
+        is_new = (rise.generation, rise.good_step) > group.log.last_rise
+        if is_new and not _had_alarm(group, rise):
             return _handle_rise(group, rise, now)
     return _mention_nan(group, ranks, now)
 
@@ -96,9 +89,9 @@ def _may_recover(group: Group, ranks: list[RankReport]) -> bool:
     affected = [rank for rank in ranks if rank.nan_since]
     if not affected or restart.stop_on_nan or restart.divergence == "warn":
         return False
-    if group.stage is not CoordinatorState.TRAINING or any(
-        rank.failed_at or has_failed(rank) for rank in ranks
-    ):
+    if group.stage is not CoordinatorState.TRAINING:
+        return False
+    if any(rank.failed_at or has_failed(rank) for rank in ranks):
         return False
     return not any(rank.ended_at or _has_lasted(group, rank) for rank in affected)
 
@@ -116,61 +109,50 @@ def _has_lasted(group: Group, rank: RankReport) -> bool:
 def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | None:
     """Record one event per generation for NaN that causes no alarm so far."""
     rank = next((rank for rank in ranks if rank.nan_step), None)
-    if (
-        rank is None
-        or _WEIGHTS in group.generation.nonfinite
-        or group.log.nan_generation == group.generation.number
-    ):
+    is_handled = group.log.nan_generation == group.generation.number
+    if rank is None or _WEIGHTS in group.generation.nonfinite or is_handled:
         return None
-    result = (
-        f"The script has up to {PATIENCE_STEPS} steps to restore them"
-        if rank.nan_since
-        else "The script has restored them"
-    )
+    if rank.nan_since:
+        result = f"The script has up to {PATIENCE_STEPS} steps to restore them"
+    else:
+        result = "The script has restored them"
     text = f"the weights of rank {rank.rank} were NaN at step {rank.nan_step}. {result}"
-    return group.with_generation(nonfinite=(*group.generation.nonfinite, _WEIGHTS)).with_event(
-        now, Reason.NON_FINITE, text, rank.rank
-    )
+    group = group.with_generation(nonfinite=(*group.generation.nonfinite, _WEIGHTS))
+    return group.with_event(now, Reason.NON_FINITE, text, rank.rank)
 
 
 def _saves_good_state(group: Group, seen: GroupObservation, bad_step: int) -> bool:
-    """Return whether stopping the ranks now would abandon the write of the checkpoint that the
-    rollback needs.
-    """
-    is_saving = any(
-        isinstance(task, SaveCheckpoint) and task.step < bad_step for task in seen.tasks
-    )
-    return (
-        is_saving
-        and group.stage is CoordinatorState.TRAINING
-        and not any(rank.ended_at or rank.failed_at for rank in group.ranks)
-    )
+    """Return whether stopping the ranks now would cut short a save that the rollback needs."""
+    if group.stage is not CoordinatorState.TRAINING:
+        return False
+    if any(rank.ended_at or rank.failed_at for rank in group.ranks):
+        return False
+    return any(isinstance(task, SaveCheckpoint) and task.step < bad_step for task in seen.tasks)
 
 
 def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
-    first = min(
-        (rank for rank in ranks if rank.nan_since), key=lambda rank: rank.nan_since, default=None
-    )
+    affected = [rank for rank in ranks if rank.nan_since]
+    first = min(affected, key=lambda rank: rank.nan_since, default=None)
     if first is None:
         return None
     earliest = (first.finite_step or first.restored or 0) + 1
     step = first.nan_since
-    when = (
-        f"became NaN in one of the steps {earliest} to {step}"
-        if earliest < step
-        else f"have been NaN since step {step}"
-    )
+    if earliest < step:
+        when = f"became NaN in one of the steps {earliest} to {step}"
+    else:
+        when = f"have been NaN since step {step}"
     return _NanFinding(step, first.rank, f"the weights of rank {first.rank} {when}")
 
 
 def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
-    """A large buffer may hold NaN on purpose, so a ruined checkpoint needs two of three
-    more signs.
+    """Look for NaN in the newest checkpoint.
+
+    A large buffer may hold NaN on purpose, so a ruined checkpoint needs two of three more signs.
     """
-    if not group.stored.checkpoints or not (
-        ranks or group.stage is CoordinatorState.SAVING
-    ):  # a new coordinator waits for reports, if any can come
+    if not group.stored.checkpoints:
         return None
+    if not ranks and group.stage is not CoordinatorState.SAVING:
+        return None  # a new coordinator waits for reports, if any can come
     newest = group.stored.checkpoints[-1]
     if not newest.ruined or newest.generation != group.generation.number:
         return None
@@ -181,34 +163,28 @@ def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | 
     # Lost reports may have cleared older NaN.
     compared = group.stored.checkpoints if ranks else group.stored.checkpoints[-2:]
     was_clean = any(not checkpoint.ruined for checkpoint in compared)
-    if is_unsampled + was_clean + (not newest.finite) < 2:
+    signs = [is_unsampled, was_clean, not newest.finite]
+    if signs.count(True) < 2:
         return None
-    return _NanFinding(
-        newest.step, None, f"the saved arrays have been NaN since step {newest.step} at the latest"
-    )
+    evidence = f"the saved arrays have been NaN since step {newest.step} at the latest"
+    return _NanFinding(newest.step, rank=None, evidence=evidence)
 
 
 def _find_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
-    """Metrics count if the job says so, or if the script fails after they have turned NaN, and no
-    sample clears its weights.
+    """Look for NaN in the metrics.
+
+    They count if the job says so, or if the script fails after they have turned NaN, and no sample
+    clears its weights.
     """
-    first = min(
-        (rank for rank in ranks if rank.nonfinite_since),
-        key=lambda rank: rank.nonfinite_since or 0,
-        default=None,
-    )
+    affected = [rank for rank in ranks if rank.nonfinite_since]
+    first = min(affected, key=lambda rank: rank.nonfinite_since or 0, default=None)
     if first is None or first.nonfinite_since is None:
         return None
-    is_suspect = first.nonfinite_since > max(
-        first.finite_step or 0, (first.restored or 0) + 1
-    ) and _has_snapshots(group)
-    has_failed = (
-        is_suspect
-        and (verdict := judge_failure(ranks)) is not None
-        and verdict.kind is FailureClass.USER
-        and not verdict.drill
-    )
-    if not (group.spec.restart.stop_on_nan or has_failed):
+    cleared_step = max(first.finite_step or 0, (first.restored or 0) + 1)
+    is_suspect = first.nonfinite_since > cleared_step and _has_snapshots(group)
+    verdict = judge_failure(ranks) if is_suspect else None
+    is_user_error = verdict is not None and verdict.kind is FailureClass.USER and not verdict.drill
+    if not (group.spec.restart.stop_on_nan or is_user_error):
         return None
     names = ", ".join(name for name, _ in first.nonfinite)
     evidence = (
@@ -234,34 +210,19 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
     )
     good_step = nan.step - 1 - nan.lag
     if group.spec.restart.divergence == "warn" and not group.spec.restart.stop_on_nan:
-        group = keep_good_checkpoint(
-            group.with_log(nan_generation=group.generation.number), good_step
-        )
-        return group.with_event(
-            now,
-            EventReason.DIVERGED,
-            f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`",
-            nan.rank,
-        )
-    # The repeated steps bring that checkpoint.
+        group = group.with_log(nan_generation=group.generation.number)
+        group = keep_good_checkpoint(group, good_step)
+        text = f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`"
+        return group.with_event(now, EventReason.DIVERGED, text, nan.rank)
+    # The repeated steps make up for a missed checkpoint.
     group = replace(group, checkpointing=replace(group.checkpointing, missed=False))
     if group.stage not in _MAY_RESTART:
-        group = group.with_event(
-            now,
-            EventReason.DIVERGED,
-            f"{nan.evidence}. The next start goes back to an earlier checkpoint",
-            nan.rank,
-        )
+        text = f"{nan.evidence}. The next start goes back to an earlier checkpoint"
+        group = group.with_event(now, EventReason.DIVERGED, text, nan.rank)
         return abandon_states(group, verdict.cause, good_step, nan.step)
     if not _has_snapshots(group):
-        return stop_ruined(
-            group,
-            now,
-            verdict,
-            good_step,
-            Reason.NON_FINITE,
-            "KeepStep has no snapshots of it, so it cannot roll back",
-        )
+        why = "KeepStep has no snapshots of it, so it cannot roll back"
+        return stop_ruined(group, now, verdict, good_step, Reason.NON_FINITE, why)
     if has_tried_rollback(group, verdict.cause, nan.step):
         why = (
             "a rollback has not helped. Check the data and the learning rate there. "
@@ -272,17 +233,15 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
         f"{nan.evidence}. KeepStep goes back to an earlier checkpoint and tries once more. "
         "If the NaN returns, the job stops"
     )
-    return roll_back(
-        group.with_event(now, EventReason.DIVERGED, text, nan.rank),
-        now,
-        verdict,
-        good_step,
-        nan.step,
-    )
+    group = group.with_event(now, EventReason.DIVERGED, text, nan.rank)
+    return roll_back(group, now, verdict, good_step, nan.step)
 
 
 def _had_alarm(group: Group, rise: LossRise) -> bool:
-    """Only a job with snapshots remembers the alarms of earlier attempts."""
+    """Return whether an earlier attempt may have raised the alarm for this rise.
+
+    Only a job with snapshots remembers the alarms of earlier attempts.
+    """
     is_known = any(step >= rise.good_step - NEAR_STEPS for step in group.protection.good_steps)
     return rise.is_from_history and (is_known or not _has_snapshots(group))
 
@@ -310,10 +269,10 @@ def _handle_rise(group: Group, rise: LossRise, now: float) -> Transition:
         verdict = FailureVerdict(
             FailureClass.USER,
             FailureCause.LOSS_RISE,
-            None,
-            evidence,
-            FailureCause.LOSS_RISE.value,
-            now,
+            rank=None,
+            evidence=evidence,
+            signature=FailureCause.LOSS_RISE.value,
+            at=now,
         )
         return roll_back(group, now, verdict, rise.good_step, rise.bad_step)
     job = group.spec.job_id

@@ -1,8 +1,8 @@
 """PURE: compares the digests of the ranks' replicas, and decides what follows from a difference.
 
     digests differ -> its snapshots are barred -> NameDifference
-        |-> an accident: roll back once
-        `-> the script: SeparateReplicas, and train on
+        -> if it is an accident: roll back once
+        -> if it is the script: SeparateReplicas, and train on
 
 A rank publishes its digest before it pins a step. So a barred step is never saved, and each pinned
 checkpoint has agreed. Ordinary snapshots are compared by samples, before a restart or a final
@@ -84,25 +84,25 @@ def judge_digests(
     has_majority = len(usual) > len(outliers)
     first = next(iter(digests))
     occasions = {digest.occasion for digest in digests}
-    found = ReplicaDifference(
+    difference = ReplicaDifference(
         first.generation, first.step, (min(usual), min(outliers)), ReplicaRemedy.SEPARATE
     )
     if DigestOccasion.EDITED in occasions:
-        return (
-            replace(found, remedy=ReplicaRemedy.SKIP_STEP) if first.separate_from is None else None
-        )
+        if first.separate_from is not None:
+            return None
+        return replace(difference, remedy=ReplicaRemedy.SKIP_STEP)
     if occasions == {DigestOccasion.LOCAL_STEPS}:
-        return found
+        return difference
     if DigestOccasion.FIRST_STEPS in occasions:
-        return replace(found, why_script="They differ from the first steps")
+        return replace(difference, why_script="They differ from the first steps")
     if not may_repair or first.separate_from is not None:
-        return replace(found, why_script="They differ again after a restart")
+        return replace(difference, why_script="They differ again after a restart")
     if len(others) > 1 and not has_majority:
-        return replace(found, why_script="Most ranks differ")
+        return replace(difference, why_script="Most ranks differ")
     # A restart from memory spreads an error over its node.
     is_one_node = len({rank // ranks_per_node for rank in outliers}) == 1
     return replace(
-        found,
+        difference,
         remedy=ReplicaRemedy.ROLL_BACK,
         outlier=min(outliers) if has_majority and is_one_node else None,
     )
@@ -124,22 +124,26 @@ def compare_replicas(
         group = group.with_replicas(difference=None)
     by_step = _collect_digests(group, seen)
     for step, digests in _choose_comparable(group, seen, by_step):
-        if group.replicas.compares(step) and (
-            found := judge_digests(
-                digests, group.spec.resources.processes_per_node, _may_repair(group)
-            )
-        ):
-            group = group.with_replicas(difference=replace(found, found_at=now))
-            # The ranks restart anyway.
-            if found.remedy is ReplicaRemedy.ROLL_BACK and group.stage is CoordinatorState.STOPPING:
-                group = abandon_states(group, FailureCause.REPLICAS_DIFFER, step - 1, step)
-    found = group.replicas.difference
-    if found is None:
+        if not group.replicas.compares(step):
+            continue
+        per_node = group.spec.resources.processes_per_node
+        difference = judge_digests(digests, per_node, _may_repair(group))
+        if not difference:
+            continue
+        group = group.with_replicas(difference=replace(difference, found_at=now))
+        # The ranks restart anyway.
+        is_stopping = group.stage is CoordinatorState.STOPPING
+        if difference.remedy is ReplicaRemedy.ROLL_BACK and is_stopping:
+            group = abandon_states(group, FailureCause.REPLICAS_DIFFER, step - 1, step)
+    difference = group.replicas.difference
+    if difference is None:
         return group, ()
-    if found.separate_from is None and not found.stage_is_unsaved:
-        group = group.with_replicas(difference=_follow_separation(group, found, by_step, now))
-    task = NameDifference(found.step, found.ranks)
-    return group, () if found.evidence or task in seen.tasks else (task,)
+    if difference.separate_from is None and not difference.stage_is_unsaved:
+        group = group.with_replicas(difference=_follow_separation(group, difference, by_step, now))
+    task = NameDifference(difference.step, difference.ranks)
+    if difference.evidence or task in seen.tasks:
+        return group, ()
+    return group, (task,)
 
 
 def _collect_digests(
@@ -147,8 +151,10 @@ def _collect_digests(
 ) -> Mapping[int, RanksByDigest]:
     by_step: dict[int, dict[ReplicaDigest, list[int]]] = defaultdict(dict)
     generation = _find_generation(group, seen)
-    for status in (agent.status for agent in list_state_holders(group, seen) if agent.status):
-        for digest, ranks in status.replica_samples if of_samples else status.replicas:
+    statuses = [agent.status for agent in list_state_holders(group, seen) if agent.status]
+    for status in statuses:
+        reported = status.replica_samples if of_samples else status.replicas
+        for digest, ranks in reported:
             if digest.generation == generation:
                 by_step[digest.step].setdefault(digest, []).extend(ranks)
     return by_step
@@ -164,11 +170,10 @@ def _find_generation(group: Group, seen: GroupObservation) -> int | None:
         if not are_all_ranks_stopped(seen) or drop_stale_snapshots(group, seen):
             return None
         _, generation = max(lineage.generation for lineage in list_lineages(seen))
-    return (
-        None
-        if any(generation <= rollback.generation for rollback in group.protection.rollbacks[-1:])
-        else generation
-    )
+    rollbacks = group.protection.rollbacks
+    if rollbacks and generation <= rollbacks[-1].generation:
+        return None
+    return generation
 
 
 def _choose_comparable(
@@ -186,15 +191,12 @@ def _choose_comparable(
     )
     if _has_separate(by_step) or not all(status.stopped or status.stuck for status in present):
         return sorted(complete.items())
-    others = (
-        *sorted(by_step.items()),
-        *sorted(_collect_digests(group, seen, of_samples=True).items()),
-    )
-    return sorted(complete.items()) + [
-        (step, digests)
-        for step, digests in others
-        if step not in complete and step > _stored_step(group)
-    ]
+    samples = _collect_digests(group, seen, of_samples=True)
+    comparable = sorted(complete.items())
+    for step, digests in sorted(by_step.items()) + sorted(samples.items()):
+        if step not in complete and step > _stored_step(group):
+            comparable.append((step, digests))
+    return comparable
 
 
 def _is_complete(group: Group, digests: RanksByDigest) -> bool:
@@ -208,9 +210,7 @@ def _has_separate(by_step: Mapping[int, RanksByDigest]) -> bool:
 
 
 def is_uncompared(group: Group, seen: GroupObservation, step: int) -> bool:
-    """Return whether a checkpoint stores replicas once, although not all ranks have
-    digested them.
-    """
+    """Return whether a checkpoint stores replicas once, though not all ranks have digested them."""
     by_step = _collect_digests(group, seen)
     statuses = [agent.status for agent in list_state_holders(group, seen) if agent.status]
     is_unknown = (
@@ -219,14 +219,10 @@ def is_uncompared(group: Group, seen: GroupObservation, step: int) -> bool:
         and not any(status.sketches for status in statuses)
     )
     # A holder has only the samples.
-    has_replicas = is_unknown or any(
-        status.replicas or status.replica_samples for status in statuses
-    )
-    return (
-        has_replicas
-        and group.stage is not CoordinatorState.TRAINING
-        and not (_has_separate(by_step) or _is_complete(group, by_step.get(step, {})))
-    )
+    has_digests = any(status.replicas or status.replica_samples for status in statuses)
+    if not (is_unknown or has_digests) or group.stage is CoordinatorState.TRAINING:
+        return False
+    return not (_has_separate(by_step) or _is_complete(group, by_step.get(step, {})))
 
 
 def note_uncompared(group: Group, seen: GroupObservation, restore: RestoreOrder) -> Group:
@@ -237,7 +233,7 @@ def note_uncompared(group: Group, seen: GroupObservation, restore: RestoreOrder)
     stored = _stored_step(group)
     is_shared = restore.source is Source.PEER or group.spec.resources.processes_per_node > 1
     is_new = restore.source in (Source.MEMORY, Source.PEER) and restore.step > stored
-    # By a start that failed.
+    # A start that failed may have noted it.
     was_noted = not group.generation.training and group.replicas.uncompared_after is not None
     may_hide = is_new and (was_noted or (is_shared and is_uncompared(group, seen, restore.step)))
     return group.with_replicas(uncompared_after=stored if may_hide else None)
@@ -254,32 +250,32 @@ def _may_repair(group: Group) -> bool:
         for rollback in group.protection.rollbacks
         if rollback.cause == FailureCause.REPLICAS_DIFFER
     ]
-    return not group.replicas.blames_script and all(
-        step <= _stored_step(group) for step in repaired[-1:]
-    )
+    if group.replicas.blames_script:
+        return False
+    return not repaired or repaired[-1] <= _stored_step(group)
 
 
 def _follow_separation(
-    group: Group, found: ReplicaDifference, by_step: Mapping[int, RanksByDigest], now: float
+    group: Group, difference: ReplicaDifference, by_step: Mapping[int, RanksByDigest], now: float
 ) -> ReplicaDifference:
-    """Add the step from which all ranks save their whole replica, or that they got the order just
-    too late for their stage.
+    """Add the step from which all ranks save their whole replica.
+
+    If they got the order just too late for their stage, note that instead.
     """
-    pairs = (pair for step in sorted(by_step, reverse=True) for pair in by_step[step].items())
-    oldest = {
-        rank: digest
-        for digest, ranks in pairs
-        if digest.separate_from is not None
-        for rank in ranks
-    }
+    oldest: dict[int, ReplicaDigest] = {}  # by rank
+    for step in sorted(by_step, reverse=True):
+        for digest, ranks in by_step[step].items():
+            if digest.separate_from is not None:
+                oldest.update(dict.fromkeys(ranks, digest))
     if len(oldest) < group.spec.world_size:
-        return found
+        return difference
     start = max(digest.stage_start for digest in oldest.values())
-    has_ended_soon = start <= found.step + NEAR_STEPS or now < found.found_at + SEPARATING_S
-    if start >= found.step and has_ended_soon and _may_repeat(group, found):
-        return replace(found, stage_is_unsaved=True)
+    is_near = start <= difference.step + NEAR_STEPS
+    has_ended_soon = is_near or now < difference.found_at + SEPARATING_S
+    if start >= difference.step and has_ended_soon and _may_repeat(group, difference):
+        return replace(difference, stage_is_unsaved=True)
     return replace(
-        found, separate_from=max(digest.separate_from or 0 for digest in oldest.values())
+        difference, separate_from=max(digest.separate_from or 0 for digest in oldest.values())
     )
 
 
@@ -288,106 +284,99 @@ def name_arrays(ours: Mapping[str, int], theirs: Mapping[str, int]) -> str:
     paths = [path for path in {**ours, **theirs} if ours.get(path) != theirs.get(path)]
     if not (ours and theirs and paths):
         return ""
-    return f" in {paths[0]}" + (
-        f" and {len(paths) - 1} more of {len(ours)} entries" if len(paths) > 1 else ""
-    )
+    if len(paths) == 1:
+        return f" in {paths[0]}"
+    return f" in {paths[0]} and {len(paths) - 1} more of {len(ours)} entries"
 
 
 def _announce(group: Group, arrays: str, now: float) -> Group:
-    found = group.replicas.difference
-    if found is None or found.evidence:
+    difference = group.replicas.difference
+    if difference is None or difference.evidence:
         return group
+    usual, outlier = difference.ranks
     evidence = (
-        f"at step {found.step}, the replica of rank {found.ranks[1]} differs from that of rank "
-        f"{found.ranks[0]}{arrays}"
+        f"at step {difference.step}, the replica of rank {outlier} differs from that of rank "
+        f"{usual}{arrays}"
     )
-    group = group.with_replicas(difference=replace(found, evidence=evidence))
-    if found.remedy is ReplicaRemedy.SKIP_STEP:
-        return group.with_event(now, EventReason.CHECKPOINT_FAILED, EDITED.format(step=found.step))
-    if found.remedy is ReplicaRemedy.ROLL_BACK:
+    group = group.with_replicas(difference=replace(difference, evidence=evidence))
+    if difference.remedy is ReplicaRemedy.SKIP_STEP:
         return group.with_event(
-            now, EventReason.REPLICAS_DIFFER, f"{evidence}. {ACCIDENT}", found.outlier
+            now, EventReason.CHECKPOINT_FAILED, EDITED.format(step=difference.step)
         )
-    if group.replicas.blames_script or not found.why_script:
+    if difference.remedy is ReplicaRemedy.ROLL_BACK:
+        return group.with_event(
+            now, EventReason.REPLICAS_DIFFER, f"{evidence}. {ACCIDENT}", difference.outlier
+        )
+    if group.replicas.blames_script or not difference.why_script:
         return group
     agreed = "a state from before they differed"
-    if found.separate_from != 0:  # otherwise an earlier attempt has kept that one
-        group = keep_good_checkpoint(group, found.step - 1)
-        agreed = (
-            f"the checkpoint of step {_stored_step(group)}, which KeepStep keeps"
-            if _stored_step(group)
-            else "the start"
-        )
+    if difference.separate_from != 0:  # otherwise an earlier attempt has kept that one
+        group = keep_good_checkpoint(group, difference.step - 1)
+        stored = _stored_step(group)
+        agreed = f"the checkpoint of step {stored}, which KeepStep keeps" if stored else "the start"
     advice = SCRIPT.format(
-        why=found.why_script, command=" ".join(group.spec.command)[:100], agreed=agreed
+        why=difference.why_script, command=" ".join(group.spec.command)[:100], agreed=agreed
     )
-    return group.with_replicas(blames_script=True).with_event(
-        now, EventReason.REPLICAS_DIFFER, f"{evidence}. {advice}"
-    )
+    group = group.with_replicas(blames_script=True)
+    return group.with_event(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {advice}")
 
 
 def repair_replicas(group: Group, now: float) -> GroupDecision | None:
-    """Roll all ranks back after an accident, whose gradients have reached them all, or to get a
-    final checkpoint.
+    """Roll all ranks back after an accident, or to get a final checkpoint. None: no need.
 
-    None: no need.
+    The gradients of an accident have reached all ranks.
     """
-    found = group.replicas.difference
-    if (
-        found is None
-        or found.generation != group.generation.number
-        or not (found.remedy is ReplicaRemedy.ROLL_BACK or _ends_unsaved(group, found))
-    ):
+    difference = group.replicas.difference
+    if difference is None or difference.generation != group.generation.number:
         return None
-    if not found.evidence:
+    if difference.remedy is not ReplicaRemedy.ROLL_BACK and not _ends_unsaved(group, difference):
+        return None
+    if not difference.evidence:
         return GroupDecision(group, (), "NamingDifference", now + REPEAT_S)
     verdict = FailureVerdict(
         FailureClass.INFRASTRUCTURE,
         FailureCause.REPLICAS_DIFFER,
-        found.outlier,
-        found.evidence,
+        difference.outlier,
+        difference.evidence,
         "replicas_differ",
         now,
     )
-    if found.remedy is ReplicaRemedy.SEPARATE:
+    if difference.remedy is ReplicaRemedy.SEPARATE:
         verdict = FailureVerdict(
             FailureClass.USER, FailureCause.REPLICAS_UNSAVED, None, UNSAVED, "replicas_unsaved", now
         )
-    return roll_back(group, now, verdict, found.step - 1, found.step)
+    return roll_back(group, now, verdict, difference.step - 1, difference.step)
 
 
-def _may_repeat(group: Group, found: ReplicaDifference) -> bool:
+def _may_repeat(group: Group, difference: ReplicaDifference) -> bool:
     """Return whether a repeat would help. It has ``SeparateReplicas`` from its start."""
-    return found.remedy is ReplicaRemedy.SEPARATE and not (
-        group.spec.trial or (group.restore and group.restore.separates_replicas)
-    )
+    was_separate = group.restore and group.restore.separates_replicas
+    return difference.remedy is ReplicaRemedy.SEPARATE and not (group.spec.trial or was_separate)
 
 
-def _ends_unsaved(group: Group, found: ReplicaDifference) -> bool:
+def _ends_unsaved(group: Group, difference: ReplicaDifference) -> bool:
     """Return whether the script or a stage has finished too soon for ``SeparateReplicas``."""
-    if not _may_repeat(group, found):
+    if not _may_repeat(group, difference):
         return False
+    if difference.stage_is_unsaved:
+        return True
     early = [
         rank
         for rank in group.ranks
-        if rank.exit_code == 0 and (rank.step_at or 0.0) < found.found_at + SEPARATING_S
+        if rank.exit_code == 0 and (rank.step_at or 0.0) < difference.found_at + SEPARATING_S
     ]
-    return found.stage_is_unsaved or (
-        len(early) == group.spec.world_size and group.replicas.bars(group.progress.best_step or 0)
-    )
+    last_step = group.progress.best_step or 0
+    return len(early) == group.spec.world_size and group.replicas.bars(last_step)
 
 
 def separate_replicas(group: Group, seen: GroupObservation) -> tuple[SeparateReplicas, ...]:
     """Return the order for replicas that go on differing, until all nodes have it."""
-    found = group.replicas.difference
-    if found is None or (found.remedy, found.generation) != (
-        ReplicaRemedy.SEPARATE,
-        group.generation.number,
-    ):
+    difference = group.replicas.difference
+    if difference is None or difference.generation != group.generation.number:
+        return ()
+    if difference.remedy is not ReplicaRemedy.SEPARATE:
         return ()
     is_missing = any(agent.status and not agent.status.separates_replicas for agent in seen.agents)
-    return (
-        (SeparateReplicas(group.generation.number),)
-        if is_missing and group.stage in (CoordinatorState.TRAINING, CoordinatorState.ENDING)
-        else ()
-    )
+    if is_missing and group.stage in (CoordinatorState.TRAINING, CoordinatorState.ENDING):
+        return (SeparateReplicas(group.generation.number),)
+    return ()

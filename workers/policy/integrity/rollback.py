@@ -28,10 +28,8 @@ NEAR_STEPS = 100
 
 def count_rollbacks(group: Group, cause: FailureCause, bad_step: int) -> int:
     """Return how many rollbacks this fault has had."""
-    return sum(
-        each.cause == cause and not is_past_rollback(each, bad_step)
-        for each in group.protection.rollbacks
-    )
+    same_cause = [rollback for rollback in group.protection.rollbacks if rollback.cause == cause]
+    return len([rollback for rollback in same_cause if not is_past_rollback(rollback, bad_step)])
 
 
 def has_tried_rollback(group: Group, cause: FailureCause, bad_step: int) -> bool:
@@ -59,13 +57,11 @@ def roll_back(
     incident = replace(
         _open_incident(group, verdict, now), kind=kind, action_reason="the job rolls back"
     )
-    group = put_incident(
-        abandon_states(group, verdict.cause, good_step, bad_step), incident
-    ).with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
-    group = replace(
-        group.stop_training(CoordinatorState.STOPPING, now),
-        recovery=RecoveryProgress(incident, now),
-    )
+    group = abandon_states(group, verdict.cause, good_step, bad_step)
+    group = put_incident(group, incident)
+    group = group.with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
+    group = group.stop_training(CoordinatorState.STOPPING, now)
+    group = replace(group, recovery=RecoveryProgress(incident, now))
     return GroupDecision(
         group, (StopRanks(group.generation.number),), "RollingBack", now + REPEAT_S
     )
@@ -74,22 +70,19 @@ def roll_back(
 def stop_ruined(
     group: Group, now: float, verdict: FailureVerdict, good_step: int, reason: Reason, why: str
 ) -> GroupDecision:
-    """Fail the job without saving its state, and name the command that continues from a
-    good one.
-    """
-    restored = max(
-        (each.good_step for each in group.protection.rollbacks[-1:] if each.good_step <= good_step),
-        default=0,
-    )
+    """Fail the job without saving its state, and say how to continue from a good one."""
+    rollbacks = group.protection.rollbacks
+    restored = 0
+    if rollbacks and rollbacks[-1].good_step <= good_step:
+        restored = rollbacks[-1].good_step
     group = abandon_states(group, verdict.cause, good_step, good_step + 1)
     step = group.checkpoint_step or restored
     retry = f"keepstep retry {group.spec.job_id}"
     command = f"{retry} --step {step}" if step > _first_step(group) else retry
     why = f"{why}. To continue, run `{command}`, and add your fix with --set or --working-dir"
     incident = replace(_open_incident(group, verdict, now), action=FollowUp.STOP, action_reason=why)
-    group = put_incident(group, incident).with_event(
-        now, EventReason.FAILURE, incident.message, verdict.rank
-    )
+    group = put_incident(group, incident)
+    group = group.with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
     group = group.close(now, Outcome.FAILED, reason, f"{verdict.evidence}; {why}")
     return GroupDecision(group, (StopRanks(group.generation.number),), reason, now + REPEAT_S)
 
@@ -116,9 +109,8 @@ def abandon_states(group: Group, cause: FailureCause, good_step: int, bad_step: 
         bad_step,
     )
     group = keep_good_checkpoint(group, rollback.good_step)
-    if (
-        cause is not FailureCause.NON_FINITE or (group.verification.differing_step or 0) > good_step
-    ):  # else a wrong resume may have caused the NaN
+    # A wrong resume may have caused NaN, so then a good state from before that resume stays.
+    if cause is not FailureCause.NON_FINITE or (group.verification.differing_step or 0) > good_step:
         group = group.with_verification(differing_step=None)
     return group.with_protection(
         rollbacks=(*group.protection.rollbacks, rollback)[-KEPT_ROLLBACKS:]
@@ -139,12 +131,12 @@ def drop_abandoned(group: Group, catalog: tuple[CatalogEntry, ...]) -> list[Cata
 
     They hold NaN on purpose if all do, or if it has caused no rollback.
     """
-    wanted = [c for c in catalog if not group.has_abandoned(c)]
+    wanted = [entry for entry in catalog if not group.has_abandoned(entry)]
     is_after_nan = (
         group.is_rolling_back and group.protection.rollbacks[-1].cause == FailureCause.NON_FINITE
     )
-    if is_after_nan and any(c.problem is None and not c.ruined for c in wanted):
-        return [c for c in wanted if not c.ruined]
+    if is_after_nan and any(entry.problem is None and not entry.ruined for entry in wanted):
+        return [entry for entry in wanted if not entry.ruined]
     return wanted
 
 
@@ -158,12 +150,11 @@ def begin_repeat(group: Group, restore: RestoreOrder, now: float) -> Group:
             "the job has written no good checkpoint, so it goes back to its start at step "
             f"{restore.step} and repeats all its steps"
         )
-    group = _amend(group, good_step=restore.reached_step).with_event(
-        now, EventReason.RESTORING, text
-    )
+    group = _amend(group, good_step=restore.reached_step)
+    group = group.with_event(now, EventReason.RESTORING, text)
     failures = tuple(
-        replace(f, step=None) if (f.step or 0) > restore.reached_step else f
-        for f in group.history.failures
+        replace(failure, step=None) if (failure.step or 0) > restore.reached_step else failure
+        for failure in group.history.failures
     )
     group = group.with_progress(best_step=restore.reached_step or None)
     return group.with_history(failures=failures)
@@ -174,13 +165,12 @@ def finish_rollback(group: Group) -> Group:
 
     Their agents have removed the newer snapshots.
     """
-    if (
-        not group.is_rolling_back
-        or not group.is_stepping
-        or group.generation.number <= group.protection.rollbacks[-1].generation
-    ):
+    if not group.is_rolling_back or not group.is_stepping:
         return group
-    return _amend(group, good_step=group.protection.rollbacks[-1].good_step, is_done=True)
+    rollback = group.protection.rollbacks[-1]
+    if group.generation.number <= rollback.generation:
+        return group
+    return _amend(group, good_step=rollback.good_step, is_done=True)
 
 
 def _amend(group: Group, good_step: int, is_done: bool = False) -> Group:

@@ -21,7 +21,7 @@ from workers.policy.model.group import Group
 PAUSE_SHARE = 0.02  # of the time that the job has trained since its last error
 LONGEST_PAUSE_S = 180.0
 MAX_CRASH_RERUN_STEPS = 2
-# That crash before they reach the step. The repetition itself may be the cause.
+# Reruns that crash before they reach the step. The repetition itself may be the cause.
 MAX_FAILED_RERUNS = 2
 ERRORS = (FailureCause.EXCEPTION, FailureCause.EXIT_CODE)
 CRASHES = (*ERRORS, FailureCause.SIGNAL, FailureCause.HANG)  # a node or the script may cause these
@@ -40,9 +40,9 @@ def choose_pause(group: Group, blamed: RankReport, now: float) -> int:
     # Steps also cover earlier attempts.
     trained_s = max(now - (group.started_at or now), own_steps * (blamed.step_seconds or 0.0))
     since_errors = [
-        now - f.at
-        for f in group.history.failures
-        if f.kind == FailureClass.USER and (not step or f.step != step)
+        now - failure.at
+        for failure in group.history.failures
+        if failure.kind == FailureClass.USER and (not step or failure.step != step)
     ]
     return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *since_errors])))
 
@@ -63,13 +63,15 @@ def request_rerun(group: Group, crash: Failure, blamed: RankReport | None) -> Fa
 
 
 def _count_crashes(group: Group, step: int) -> int:
-    return sum(f.rerun_step == step and f.kind in CRASH_CLASSES for f in group.history.failures)
+    at_step = [failure for failure in group.history.failures if failure.rerun_step == step]
+    return len([failure for failure in at_step if failure.kind in CRASH_CLASSES])
 
 
 def is_crash_untested(group: Group, step: int) -> bool:
     """Return whether the next start should run ``step`` again, to see if a crash returns."""
     later = takewhile(lambda f: f.rerun_step != step, reversed(group.history.failures))
-    keeps_failing = sum(map(is_crash, later)) >= MAX_FAILED_RERUNS
+    failed_reruns = [failure for failure in later if is_crash(failure)]
+    keeps_failing = len(failed_reruns) >= MAX_FAILED_RERUNS
     return (
         _count_crashes(group, step) == 1
         and not keeps_failing
@@ -78,7 +80,10 @@ def is_crash_untested(group: Group, step: int) -> bool:
 
 
 def _has_abandoned_repeat(group: Group, step: int) -> bool:
-    """``abandon_repeat`` costs no budget, so it must not loop."""
+    """Return whether the repeat of ``step`` has ended without an incident.
+
+    ``abandon_repeat`` costs no budget, so it must not loop.
+    """
     was_repeating = group.restore is not None and group.restore.newest_step == step
     has_new_incident = (
         group.recovery is not None and group.recovery.incident.generation == group.generation.number
@@ -89,39 +94,29 @@ def _has_abandoned_repeat(group: Group, step: int) -> bool:
 def choose_rerun_base(
     group: Group, newest_step: int, headers: Collection[SketchHeader]
 ) -> int | None:
-    """Return the older step from which the failed code runs again, if ``newest_step`` could skip
-    it.
+    """Return the older step from which to rerun failed code that ``newest_step`` could skip.
 
     ``headers``: the sketches of the older states that can be restored. Only an error that the job
     has had before is worth a long way.
     """
     errors = {
-        f.signature
-        for f in group.history.failures
-        if f.rerun_step == newest_step and f.kind not in CRASH_CLASSES
+        failure.signature
+        for failure in group.history.failures
+        if failure.rerun_step == newest_step and failure.kind not in CRASH_CLASSES
     }
     if not errors and is_crash_untested(group, newest_step):
-        return max(
-            (
-                header.base_step
-                for header in headers
-                if newest_step - header.base_step <= MAX_CRASH_RERUN_STEPS
-            ),
-            default=None,
-        )
+        earliest = newest_step - MAX_CRASH_RERUN_STEPS
+        bases = [header.base_step for header in headers if header.base_step >= earliest]
+        return max(bases, default=None)
     if not errors or _has_abandoned_repeat(group, newest_step):
         return None
     has_returned = any(
-        f.signature in errors and f.rerun_step != newest_step for f in group.history.failures
+        failure.signature in errors and failure.rerun_step != newest_step
+        for failure in group.history.failures
     )
-    return max(
-        (
-            header.base_step
-            for header in headers
-            if has_returned or is_worth_repeating(header, newest_step)
-        ),
-        default=None,
-    )
+    if not has_returned:
+        headers = [header for header in headers if is_worth_repeating(header, newest_step)]
+    return max((header.base_step for header in headers), default=None)
 
 
 def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group:
@@ -130,25 +125,16 @@ def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group
     Warn about those whose code may not have run again.
     """
     for step in sorted({f.rerun_step for f in group.history.failures if f.rerun_step is not None}):
-        if (
-            not has_finished
-            and sum((rank.step or 0) > step for rank in group.ranks) < group.spec.world_size
-        ):
+        past = [rank for rank in group.ranks if (rank.step or 0) > step]
+        if not has_finished and len(past) < group.spec.world_size:
             continue
         if all(_has_repeated(group, rank, step) for rank in group.ranks):
             group = revoke_skip(group, step)  # unused, so the next such crash gets it
         elif not all(f.may_skip for f in group.history.failures if f.rerun_step == step):
-            failed = (
-                group.history.incidents[-1].generation
-                if group.history.incidents
-                else group.generation.number - 1
-            )
-            group = group.with_event(
-                now,
-                EventReason.WORK_SKIPPED,
-                SKIPPED.format(step=step, job=group.spec.job_id),
-                generation=failed,
-            )
+            incidents = group.history.incidents
+            generation = incidents[-1].generation if incidents else group.generation.number - 1
+            text = SKIPPED.format(step=step, job=group.spec.job_id)
+            group = group.with_event(now, EventReason.WORK_SKIPPED, text, generation=generation)
         group = group.with_history(
             failures=tuple(
                 replace(f, rerun_step=None) if f.rerun_step == step else f
@@ -161,8 +147,8 @@ def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group
 def revoke_skip(group: Group, step: int) -> Group:
     return group.with_history(
         failures=tuple(
-            replace(f, may_skip=False) if f.rerun_step == step else f
-            for f in group.history.failures
+            replace(failure, may_skip=False) if failure.rerun_step == step else failure
+            for failure in group.history.failures
         )
     )
 

@@ -1,9 +1,8 @@
-"""PURE: resumes from an older snapshot on purpose, and holds the state from before the restart
-until the resume has a verdict.
+"""PURE: resumes from an older snapshot on purpose, and holds the newest until there is a verdict.
 
     agents pin the held step -> verdict
-        |-> it differs: the step becomes a checkpoint, which unpins it
-        `-> otherwise: Unpin
+        -> if it differs: the step becomes a checkpoint, which unpins it
+        -> otherwise: UnpinSnapshots
 
 Rounds, parity and copies treat the newest step as the restored one, and ranks take no snapshot up
 to it. So it survives another failure.
@@ -55,17 +54,15 @@ def plan_repeat(
     uses_slots = newest.source in (Source.MEMORY, Source.PEER) and newest.world_size is None
     unsaved = group.step_to_keep
     if unsaved is not None:
-        if uses_slots and (
-            unsaved == newest.step
-            or (unsaved < newest.step and is_in_all_slots(group, seen, unsaved))
-        ):
+        if uses_slots and _is_still_held(group, seen, unsaved, newest.step):
             return group.with_verification(obstacle=STILL_HELD), replace(newest, held_step=unsaved)
         text = (
             f"step {unsaved}, the state from before the resume that differed, "
             "left the nodes' memory before it could be saved"
         )
         group = group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
-        group = group.with_stored(kept_step=None) if group.stored.kept_step == unsaved else group
+        if group.stored.kept_step == unsaved:
+            group = group.with_stored(kept_step=None)
     group = group.with_verification(differing_step=None)
     if not uses_slots or find_exemption(group, newest):
         return group, newest
@@ -85,6 +82,10 @@ def plan_repeat(
     if base is None:
         return group.with_verification(obstacle=NO_BASE), newest
     return group, replace(older[base], newest_step=newest.step, held_step=newest.step)
+
+
+def _is_still_held(group: Group, seen: GroupObservation, step: int, newest_step: int) -> bool:
+    return step == newest_step or (step < newest_step and is_in_all_slots(group, seen, step))
 
 
 def _list_sketches(group: Group, seen: GroupObservation) -> list[SketchHeader]:
@@ -108,28 +109,18 @@ def find_wrong_ending(group: Group) -> str:
     step = max(rank.step or 0 for rank in group.ranks)
     if step < newest:
         return f"the script ended before step {newest}"
-    differs = any(
-        resume.verification is Verification.DIFFERS for resume in group.verification.resumes[-1:]
-    )
-    return (
-        f"the script ended with another result of step {newest}"
-        if differs and step == newest
-        else ""
-    )
+    resumes = group.verification.resumes
+    if resumes and resumes[-1].verification is Verification.DIFFERS and step == newest:
+        return f"the script ended with another result of step {newest}"
+    return ""
 
 
 def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
-    """Warn if the decision that led from ``before`` to ``group`` ends a generation in the middle of
-    its repeat.
-    """
+    """Warn if the change from ``before`` to ``group`` ends a generation during its repeat."""
     restore = before.restore
-    if (
-        restore is None
-        or restore.newest_step is None
-        or before.generation.training
-        or before.stage not in _RANKS_RUN
-        or group.stage in _RANKS_RUN
-    ):
+    if restore is None or restore.newest_step is None or before.generation.training:
+        return group
+    if before.stage not in _RANKS_RUN or group.stage in _RANKS_RUN:
         return group
     restored = [
         rank
@@ -138,7 +129,7 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
         and rank.restored_at
         and not rank.has_stepped_down
     ]
-    # The others have skipped their loop.
+    # A rank that has succeeded without a step has skipped its loop.
     steps = [rank.step or 0 for rank in restored if rank.first_step_at or rank.exit_code != 0]
     if all(step >= restore.newest_step for step in steps):
         return group
@@ -165,8 +156,9 @@ def is_doubtful_repeat(group: Group, step: int) -> bool:
 
 
 def has_hold_cost_checkpoint(group: Group) -> bool:
-    """Return whether the ranks have passed the first periodic checkpoint after the held step, and
-    none was tried since.
+    """Return whether the ranks have passed the first periodic checkpoint after the held step.
+
+    False if that or a later one was tried.
     """
     restore = group.restore
     every = group.spec.checkpoint.every_steps
@@ -174,23 +166,19 @@ def has_hold_cost_checkpoint(group: Group) -> bool:
     if restore is None or restore.held_step is None or not isinstance(every, int):
         return False
     due = (restore.reached_step // every + 1) * every
-    tried = max(
-        state.asked, state.failed, *((c.generation, c.step) for c in group.stored.checkpoints)
-    )
+    saved = [(checkpoint.generation, checkpoint.step) for checkpoint in group.stored.checkpoints]
+    if max(state.asked, state.failed, *saved) >= (group.generation.number, due):
+        return False
     # A pin may be one step late.
-    return tried < (group.generation.number, due) and all(
-        (rank.step or 0) > due + 1 for rank in group.ranks
-    )
+    return all((rank.step or 0) > due + 1 for rank in group.ranks)
 
 
 def is_only_held(group: Group, seen: GroupObservation) -> bool:
     """Return whether a rank has pinned the held step, and that is not meant for a checkpoint."""
     held = group.restore.held_step if group.restore else None
-    needed = (
-        group.step_to_keep
-        if group.stage is CoordinatorState.ENDING
-        else group.verification.differing_step
-    )  # no restore test follows then
+    needed = group.verification.differing_step
+    if group.stage is CoordinatorState.ENDING:  # no restore test follows then
+        needed = group.step_to_keep
     if held is None or held == needed:
         return False
     return any(held in agent.status.pinned.values() for agent in seen.agents if agent.status)

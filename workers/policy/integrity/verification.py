@@ -1,6 +1,4 @@
-"""PURE: the rules for verifying a resume: which step to repeat on purpose, and what the ranks'
-verdicts add up to.
-"""
+"""PURE: decides which step to repeat to verify a resume, and what the ranks' verdicts add up to."""
 
 from __future__ import annotations
 
@@ -31,10 +29,8 @@ _BEST_FIRST = (
 
 
 def is_resume_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
-    """Return whether a resume of this job and stage has passed, according to the newest
-    sketches.
-    """
-    # The sketches that say so may be lost with their node.
+    """Return whether the newest sketches say that a resume of this job and stage has passed."""
+    # The sketches that show a difference may be lost with their node.
     if last_clear_verdict(group) is Verification.DIFFERS:
         return False
     newest = max(((header.generation, header.step) for header in headers), default=None)
@@ -46,10 +42,10 @@ def is_resume_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
 
 def last_clear_verdict(group: Group) -> Verification | None:
     """Return this attempt's newest verdict, apart from UNVERIFIED."""
-    verdicts = (resume.verification for resume in reversed(group.verification.resumes))
-    return next(
-        (verdict for verdict in verdicts if verdict not in (None, Verification.UNVERIFIED)), None
-    )
+    for resume in reversed(group.verification.resumes):
+        if resume.verification not in (None, Verification.UNVERIFIED):
+            return resume.verification
+    return None
 
 
 def choose_repeat_base(
@@ -58,14 +54,12 @@ def choose_repeat_base(
     """Return the older step to resume from on purpose, or None to resume from ``newest_step``.
 
     ``headers``: the sketches, of any ranks, of the states that can be restored."""
-    if is_resume_proven(group, headers) or any(
-        header.base_step == newest_step for header in headers
-    ):
+    if is_resume_proven(group, headers):
         return None
-    return max(
-        (header.base_step for header in headers if is_worth_repeating(header, newest_step)),
-        default=None,
-    )
+    if any(header.base_step == newest_step for header in headers):
+        return None
+    bases = [header.base_step for header in headers if is_worth_repeating(header, newest_step)]
+    return max(bases, default=None)
 
 
 def is_worth_repeating(header: SketchHeader, newest_step: int) -> bool:
@@ -80,13 +74,13 @@ def merge_verdicts(verdicts: Collection[MergedVerdict]) -> MergedVerdict | None:
     That of a rank with nothing to compare counts only if no rank has compared.
     """
 
-    def severity(each: MergedVerdict) -> tuple[bool, int]:
-        return each.compared > 0, _BEST_FIRST.index(each.worst.verification)
+    def severity(verdict: MergedVerdict) -> tuple[bool, int]:
+        return verdict.compared > 0, _BEST_FIRST.index(verdict.worst.verification)
 
     if not verdicts:
         return None
-    answered = sum(each.answered for each in verdicts)
-    compared = sum(each.compared for each in verdicts)
+    answered = sum(verdict.answered for verdict in verdicts)
+    compared = sum(verdict.compared for verdict in verdicts)
     return replace(max(verdicts, key=severity), answered=answered, compared=compared)
 
 
@@ -94,19 +88,16 @@ def find_exemption(group: Group, restore: RestoreOrder) -> str:
     """Return why no rank will compare a step after this restore. Empty if they may."""
     if group.spec.restart.verification == "skip":
         return "The job has `restart.verification: skip`"
-    if restore.source is Source.STORAGE and any(
-        each.good_step == restore.reached_step for each in group.protection.rollbacks
-    ):
+    good_steps = [rollback.good_step for rollback in group.protection.rollbacks]
+    if restore.source is Source.STORAGE and restore.reached_step in good_steps:
         return "A rollback has abandoned the steps after this checkpoint, so they may differ"
     if group.spec.trial:
         return "The job is a trial of a study"
     if group.spec.roles:
         return "Ranks with roles train asynchronously, so no step can be repeated"
-    return (
-        "KeepStep restored no state, so it has no step to compare"
-        if restore.source is Source.NONE
-        else ""
-    )
+    if restore.source is Source.NONE:
+        return "KeepStep restored no state, so it has no step to compare"
+    return ""
 
 
 def begin_resume(group: Group, restore: RestoreOrder) -> Group:
@@ -120,14 +111,8 @@ def begin_resume(group: Group, restore: RestoreOrder) -> Group:
     if restore.source is not Source.NONE or group.recovery is not None:
         exemption = find_exemption(group, restore)
         steps = restore.reached_step - restore.step
-        resumes += (
-            ResumeResult(
-                group.generation.number,
-                Verification.UNVERIFIED if exemption else None,
-                exemption,
-                steps,
-            ),
-        )
+        verification = Verification.UNVERIFIED if exemption else None
+        resumes += (ResumeResult(group.generation.number, verification, exemption, steps),)
     return group.with_verification(resumes=resumes[-KEPT_INCIDENTS:])
 
 
@@ -141,7 +126,7 @@ def judge_resume(group: Group, seen: GroupObservation, now: float, is_over: bool
     generation = group.verification.resumes[-1].generation
     by_node = (agent.status.verdict for agent in seen.agents if agent.status)
     merged = merge_verdicts(
-        [each for each in by_node if each and each.worst.generation == generation]
+        [verdict for verdict in by_node if verdict and verdict.worst.generation == generation]
     )
     is_known = merged is not None and (
         merged.answered >= group.spec.world_size
@@ -150,17 +135,19 @@ def judge_resume(group: Group, seen: GroupObservation, now: float, is_over: bool
     is_awaited = (
         any(map(_lacks_verdict, group.history.incidents)) or group.stage is CoordinatorState.ENDED
     )
-    if not (
-        is_known
-        or (is_over and is_awaited)
-        or (group.generation.training and group.ranks and all(map(_is_past_verdict, group.ranks)))
-    ):
+    if not (is_known or (is_over and is_awaited) or _is_verdict_overdue(group)):
         return group
     if merged is None:
         return _conclude(
             group, now, Verification.UNVERIFIED, "The ranks compared no step after this restart"
         )
     return _conclude(group, now, merged.worst.verification, _describe(group, merged))
+
+
+def _is_verdict_overdue(group: Group) -> bool:
+    if not group.generation.training or not group.ranks:
+        return False
+    return all(_is_past_verdict(rank) for rank in group.ranks)
 
 
 def _is_past_verdict(rank: RankReport) -> bool:
@@ -177,11 +164,9 @@ def _describe(group: Group, merged: MergedVerdict) -> str:
         return ". ".join(filter(None, (detail, group.verification.obstacle)))
     if world_size > 1 and not merged.worst.verification.has_passed:
         return f"{detail} (on rank {merged.rank})"
-    return (
-        detail
-        if merged.compared >= world_size
-        else f"{detail} (on {merged.compared} of {world_size} ranks)"
-    )
+    if merged.compared < world_size:
+        return f"{detail} (on {merged.compared} of {world_size} ranks)"
+    return detail
 
 
 def _conclude(group: Group, now: float, verification: Verification, detail: str) -> Group:
@@ -190,69 +175,56 @@ def _conclude(group: Group, now: float, verification: Verification, detail: str)
         resumes=(*earlier, replace(resume, verification=verification, verification_detail=detail))
     )
     if verification is not Verification.DIFFERS:
-        reason = (
-            EventReason.RESUME_VERIFIED
-            if verification.has_passed
-            else EventReason.RESUME_UNVERIFIED
-        )
+        has_passed = verification.has_passed
+        reason = EventReason.RESUME_VERIFIED if has_passed else EventReason.RESUME_UNVERIFIED
         return group.with_event(now, reason, detail, generation=resume.generation)
     restore = group.restore
-    if restore is not None and (
-        step := restore.reached_step if restore.source is Source.STORAGE else restore.held_step
-    ):
-        group = group.with_stored(kept_step=group.stored.kept_step or step).with_verification(
-            differing_step=restore.held_step
-        )
-        which = (
-            "the restart"
-            if group.stored.kept_step == restore.reached_step
-            else "the first such restart"
-        )
-        detail += (
-            f". KeepStep keeps the state from before {which} as the checkpoint of step "
-            f"{group.stored.kept_step}"
-        )
+    if restore is not None:
+        step = restore.reached_step if restore.source is Source.STORAGE else restore.held_step
+        if step:
+            kept_step = group.stored.kept_step or step
+            group = group.with_stored(kept_step=kept_step)
+            group = group.with_verification(differing_step=restore.held_step)
+            which = "the restart" if kept_step == restore.reached_step else "the first such restart"
+            detail += (
+                f". KeepStep keeps the state from before {which} as the checkpoint of step "
+                f"{kept_step}"
+            )
     return group.with_event(
         now, EventReason.RESUME_DIFFERS, f"{detail}. {REMEDY}", generation=resume.generation
     )
 
 
 def is_needless_jump(group: Group, note: AgentEvent) -> bool:
-    """Return whether a note guesses from the curve about a resume for which a repeated step has the
-    answer.
-    """
+    """Return whether a note guesses from the curve about a resume that has a clear verdict."""
+    if note.reason != EventReason.CURVE_JUMPED:
+        return False
     answered = (
         resume
         for resume in group.verification.resumes
         if resume.verification not in (None, Verification.UNVERIFIED)
     )
-    return note.reason == EventReason.CURVE_JUMPED and any(
-        note.generation == resume.generation - 1 for resume in answered
-    )
+    return any(note.generation == resume.generation - 1 for resume in answered)
 
 
 def complete_incidents(group: Group) -> Group:
     """Copy the newest resume's verdict into the incidents that it has closed."""
-    if (
-        not group.verification.resumes
-        or group.verification.is_pending
-        or not any(map(_lacks_verdict, group.history.incidents))
-    ):
+    if not group.verification.resumes or group.verification.is_pending:
+        return group
+    if not any(map(_lacks_verdict, group.history.incidents)):
         return group
     resume = group.verification.resumes[-1]
 
     def completed(incident: Incident) -> Incident:
+        if not _lacks_verdict(incident):
+            return incident
         return replace(
             incident,
             verification=resume.verification,
             verification_detail=resume.verification_detail,
         )
 
-    return group.with_history(
-        incidents=tuple(
-            completed(each) if _lacks_verdict(each) else each for each in group.history.incidents
-        )
-    )
+    return group.with_history(incidents=tuple(map(completed, group.history.incidents)))
 
 
 def _lacks_verdict(incident: Incident) -> bool:
