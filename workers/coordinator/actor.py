@@ -15,7 +15,7 @@ import gc
 import logging
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -84,9 +84,12 @@ SAVE_S = 5.0  # for a keeper to accept the state; then the order that waits for 
 
 
 class Coordinator:
-    def __init__(self, *pieces: bytes) -> None:
-        """``pieces``: (spec, secrets, fencing token of the server), split by ``arguments.cut``.
+    """Leads one group, and answers the calls of the server."""
 
+    def __init__(self, *pieces: bytes) -> None:
+        """Start to take over the group.
+
+        ``pieces``: (spec, secrets, fencing token of the server), from ``split_arguments``.
         Secrets are never saved.
         """
         # Or the kernel might kill the coordinator when a rank runs out of memory.
@@ -100,7 +103,7 @@ class Coordinator:
         gc.set_threshold(max(gc.get_threshold()[0], 20 * spec.processes))
         self.clock = SteadyClock()
         self.shell = CoordinatorCore(spec, fence, self.clock.now())
-        self._attention = StallDetector(STALL_CHECK_S)
+        self._stalls = StallDetector(STALL_CHECK_S)
         self._pace = DecisionPacer()
         self.agents = AgentPool(
             spec, secrets, self.clock, self._pace.wake, lambda note: self._notes.append(note)
@@ -151,10 +154,9 @@ class Coordinator:
             except Exception:  # a bug must not leave the ranks without a coordinator
                 _log.exception("the decision failed; trying again in 1 s")
                 look_again_at = self.clock.now() + 1.0
-            await self._pace.next_turn(
-                time.thread_time() - begun,
-                None if look_again_at is None else look_again_at - self.clock.now(),
-            )
+            cost_s = time.thread_time() - begun
+            limit_s = None if look_again_at is None else look_again_at - self.clock.now()
+            await self._pace.next_turn(cost_s, limit_s)
 
     async def _watch_shutdowns(self) -> None:
         while not self.agents.closed:
@@ -163,9 +165,9 @@ class Coordinator:
             if not self._shutdowns.found:
                 continue
             self._pace.wake()
-            if self.group.stage is CoordinatorState.ENDED and await self._shutdowns.confirm_end(
-                self.group, await self.report()
-            ):
+            if self.group.stage is not CoordinatorState.ENDED:
+                continue
+            if await self._shutdowns.confirm_end(self.group, await self.report()):
                 return
 
     async def _stay_attentive(self) -> None:
@@ -175,7 +177,7 @@ class Coordinator:
 
     def _excuse(self) -> None:
         """Extend all deadlines by the time in which this process did not run."""
-        lapse_s = self._attention.missed_s()
+        lapse_s = self._stalls.missed_s()
         if lapse_s:
             _log.warning("this coordinator did not run for %.1f s; deadlines are extended", lapse_s)
             self.agents.excuse(lapse_s)
@@ -183,9 +185,9 @@ class Coordinator:
 
     def _decide(self) -> float | None:
         self._excuse()
-        before = self.group
+        had_ended = self.group.stage is CoordinatorState.ENDED
         version = self.shell.version
-        seen = replace(
+        observation = replace(
             self._observation(),
             results=self.checkpoints.results(),
             notes=tuple(self._notes),
@@ -193,31 +195,23 @@ class Coordinator:
         )
         self._notes = []
         self._lapse_s = 0.0
-        decision, unsaved = self.shell.decide(seen, self.clock.now())
+        decision, unsaved = self.shell.decide(observation, self.clock.now())
         self.agents.track(self.group)
-        self.checkpoints.committer.spec, self.checkpoints.committer.leading = (
-            self.group.spec,
-            committing_generation(self.group),
-        )
+        self.checkpoints.committer.spec = self.group.spec
+        self.checkpoints.committer.leading = committing_generation(self.group)
         self.listing.keep_up()
-        if unsaved and not any(
-            isinstance(a, StopRanks | LaunchGeneration) and a not in self._running
-            for a in decision.actions
-        ):  # these save it
+        if unsaved and not _will_save_state(decision.actions, self._running):
             self.agents.save(self.shell.saved(self.clock.now()), self.shell.keepers)
         if self.shell.version != version:
             self._notifier.look(self.group)
-        if (
-            self.group.stage is CoordinatorState.ENDED
-            and before.stage is not CoordinatorState.ENDED
-        ):
+        if self.group.stage is CoordinatorState.ENDED and not had_ended:
             self._tasks.append(asyncio.create_task(self.listing.leave_outcome()))
         for action in decision.actions:
             if isinstance(action, CheckpointTask):
                 self.checkpoints.start(action)
             elif action not in self._running:
                 self._running[action] = asyncio.create_task(self._do(action))
-        self._tasks = [t for t in self._tasks if not t.done()]
+        self._tasks = [task for task in self._tasks if not task.done()]
         return decision.look_again_at
 
     def _observation(self) -> GroupObservation:
@@ -244,23 +238,21 @@ class Coordinator:
         )
 
     def _save_progress(self) -> SaveProgress | None:
-        seen = self._observation()
-        return sum_save_progress((*seen.agents, *seen.others))
+        observation = self._observation()
+        return sum_save_progress((*observation.agents, *observation.others))
 
     # agents
 
     async def _take_over(self) -> None:
-        """Find or create the agents, restore the newest saved state, and lead with a
-        higher term.
-        """
-        found = await self.agents.find(lambda: self.shell.end_request is not None)
-        self.clock.reach(self.shell.take_over(found.values(), self.clock.now()))
+        """Find or create the agents, restore the newest state, and lead with a higher term."""
+        answers = await self.agents.find(lambda: self.shell.end_request is not None)
+        self.clock.reach(self.shell.take_over(answers.values(), self.clock.now()))
         if self._isolation.problem and self.group.result.outcome is None:
             outcome = Outcome.LOST if self._isolation.is_transient else Outcome.FAILED
             self.shell.group = self.group.close(
                 self.clock.now(), outcome, Reason.CANNOT_START, self._isolation.problem
             )
-        await self.agents.lead(self.shell.term, found)
+        await self.agents.lead(self.shell.term, answers)
 
     # orders
 
@@ -268,9 +260,8 @@ class Coordinator:
         try:
             match action:
                 case ChangeActiveNodes():
-                    await self._send_with_state(
-                        dict.fromkeys(self.shell.recipients(action), self._adoption())
-                    )
+                    recipients = self.shell.recipients(action)
+                    await self._send_with_state(dict.fromkeys(recipients, self._adoption()))
                 case ReleaseNode(place):
                     await self.agents.release(place)
                 case LaunchGeneration():
@@ -282,9 +273,8 @@ class Coordinator:
                 case StoreOutputs():
                     await self._store_outputs(action)
                 case AgentOrder() if isinstance(action, FollowsState):
-                    await self._send_with_state(
-                        dict.fromkeys(self.shell.recipients(action), action)
-                    )
+                    recipients = self.shell.recipients(action)
+                    await self._send_with_state(dict.fromkeys(recipients, action))
                 case AgentOrder():
                     order: AgentOrder[Any] = action
                     await self.agents.call(order)
@@ -298,9 +288,7 @@ class Coordinator:
     async def _send_with_state(
         self, orders: Mapping[int, AgentOrder[ResponseT]]
     ) -> Mapping[int, ResponseT]:
-        """Send orders that follow from the newest state, so that a successor knows of
-        that state.
-        """
+        """Send orders that follow from the newest state, so that a successor knows of it."""
         state = self.shell.saved(self.clock.now())
         if self.shell.carries_state(orders):
             return await self.agents.call_each(orders, PickledArgument(state))
@@ -310,22 +298,13 @@ class Coordinator:
     def _adoption(self) -> AdoptActiveNodes:
         spec = self.group.spec
         newcomers = tuple(place for place in spec.nodes if place.index not in self.spec.positions)
-        return AdoptActiveNodes(
-            (self.shell.term, self.shell.sequence), spec.active_indexes, newcomers, spec.owns_folder
-        )
+        stamp = (self.shell.term, self.shell.sequence)
+        return AdoptActiveNodes(stamp, spec.active_indexes, newcomers, spec.owns_folder)
 
     async def _launch(self, action: LaunchGeneration) -> None:
         spec = self.group.spec
-        hosts = tuple(
-            sorted(
-                {
-                    address
-                    for a in self._observation().agents
-                    if a.status
-                    for address in a.status.addresses
-                }
-            )
-        )
+        statuses = [agent.status for agent in self._observation().agents if agent.status]
+        hosts = tuple(sorted({address for status in statuses for address in status.addresses}))
         has_state = action.restore.source != Source.NONE
         files = PrepareFiles(
             action.generation,
@@ -341,20 +320,16 @@ class Coordinator:
             return
         peers: tuple[str, ...] = ()
         if find_strategy(spec.framework, spec.strategy).peer_variables:
-            by_node = await asyncio.gather(
-                *(
-                    self.agents.call_one(index, ReservePorts(action.generation))
-                    for index in spec.active_indexes
-                )
-            )
+            reserve = ReservePorts(action.generation)
+            calls = (self.agents.call_one(index, reserve) for index in spec.active_indexes)
+            by_node = await asyncio.gather(*calls)
             peers = tuple(peer for node in by_node for peer in node)
         if self.group.spec != spec:
             return
         order = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous)
-        inboxes = [a.status.inbox for a in self._observation().agents if a.status]
-        orders = build_launch_orders(
-            replace(order, peers=peers, arguments=arguments), spec, inboxes
-        )
+        order = replace(order, peers=peers, arguments=arguments)
+        inboxes = [agent.status.inbox for agent in self._observation().agents if agent.status]
+        orders = build_launch_orders(order, spec, inboxes)
         await self._send_launches(dict(zip(spec.active_indexes, orders, strict=True)), hosts)
 
     async def _send_launches(
@@ -366,15 +341,15 @@ class Coordinator:
             self._trusting = set()
         trusting = self._trusting
         informed = {
-            a.index
-            for a in self.agents.seen.values()
-            if a.status and a.status.incarnation in trusting
+            agent.index
+            for agent in self.agents.seen.values()
+            if agent.status and agent.status.incarnation in trusting
         }
-        # Else agents may have newer ones.
+        # Only revised secrets, because agents may have newer ones than we started with.
         secrets = self.agents.secrets if self.shell.revision > self.spec.revision else None
         launches = {
-            index: LaunchRanks(own if index in informed else replace(own, hosts=hosts), secrets)
-            for index, own in orders.items()
+            index: LaunchRanks(order if index in informed else replace(order, hosts=hosts), secrets)
+            for index, order in orders.items()
         }
         answers = await self._send_with_state(launches)
         trusting.update(
@@ -387,17 +362,16 @@ class Coordinator:
         if action.generation == self.group.generation.number:
             plan = plan_fetches(self.group, self._observation())
             # After a resize, all nodes get the same.
-            orders = {id(own): FetchParts(action.generation, own) for own in plan.values()}
-            await self.agents.call_each({index: orders[id(own)] for index, own in plan.items()})
+            orders = {id(parts): FetchParts(action.generation, parts) for parts in plan.values()}
+            await self.agents.call_each({index: orders[id(parts)] for index, parts in plan.items()})
 
     async def _store_outputs(self, order: StoreOutputs) -> None:
         shared = await self.agents.call(ShareFiles(order.generation))
-        failed = next((result for result in shared.values() if result.problem), None)
-        result = (
-            failed
-            if failed is not None
-            else await self.agents.call_one(self.group.spec.active_indexes[0], order)
-        )
+        failures = [result for result in shared.values() if result.problem]
+        if failures:
+            result = failures[0]
+        else:
+            result = await self.agents.call_one(self.group.spec.active_indexes[0], order)
         if order.generation == self.group.generation.number:
             self._outputs = result
 
@@ -471,20 +445,17 @@ class Coordinator:
         """Return what each rank does now, or why that is unknown."""
         spec = self.group.spec
 
-        async def of_node(index: int) -> dict[int, str]:
+        async def ask_node(index: int) -> dict[int, str]:
             try:
-                found = await asyncio.wait_for(
+                stacks = await asyncio.wait_for(
                     self.agents.call_one(index, ShowStacks()), SHOW_STACKS_S
                 )
             except (RayActorError, TimeoutError, KeyError):
                 return dict.fromkeys(spec.processes_on(index), "  its node does not respond")
-            return dict.fromkeys(spec.processes_on(index), "  not running") | found
+            return dict.fromkeys(spec.processes_on(index), "  not running") | stacks
 
-        return {
-            rank: text
-            for node in await asyncio.gather(*map(of_node, spec.active_indexes))
-            for rank, text in node.items()
-        }
+        by_node = await asyncio.gather(*map(ask_node, spec.active_indexes))
+        return {rank: text for stacks in by_node for rank, text in stacks.items()}
 
     async def open_exec(self, order: ExecOrder) -> tuple[int, str]:
         """Return the node of the command's rank, and the command with secrets masked.
@@ -527,15 +498,22 @@ class Coordinator:
         """
         self._follow_server(fence)
         self.agents.closed = True
-        left, is_freed = await asyncio.gather(
+        survivors, holders_are_clean = await asyncio.gather(
             self.agents.call(CloseAgent(keep_snapshots), everyone=True),
             self.agents.release_holders(),
         )
         await self.agents.leave()
         needs_root = self.spec.unix_user is not None  # to remove its cgroups
-        return (
-            left.keys() >= build_node_report(self.group).held
-            and not any(left.values())
-            and is_freed
-            and not needs_root
-        )
+        all_answered = survivors.keys() >= build_node_report(self.group).held
+        nodes_are_clean = all_answered and not any(survivors.values())
+        return nodes_are_clean and holders_are_clean and not needs_root
+
+
+def _will_save_state(
+    actions: Iterable[CoordinatorAction], running: Container[CoordinatorAction]
+) -> bool:
+    """Return whether a stop or a launch is about to begin. Both save the state themselves."""
+    return any(
+        isinstance(action, StopRanks | LaunchGeneration) and action not in running
+        for action in actions
+    )

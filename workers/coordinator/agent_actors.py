@@ -59,9 +59,8 @@ def list_reserved_nodes(key: str) -> list[NodePlace]:
         for group in ray.util.placement_group_table().values()
         if group["state"] != "REMOVED"
     ]
-    return [
-        NodePlace(int(match[1]), match[2]) for name in names if (match := pattern.fullmatch(name))
-    ]
+    matches = map(pattern.fullmatch, names)
+    return [NodePlace(int(match[1]), match[2]) for match in matches if match]
 
 
 def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets) -> Any:
@@ -85,11 +84,8 @@ def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: S
         ),
     }
     owner = ray.get_runtime_context().namespace
-    return (
-        make_remote(Agent)
-        .options(**options)
-        .remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
-    )
+    actor_class = make_remote(Agent).options(**options)
+    return actor_class.remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
 
 
 def make_holder(pickled: PickledArgument[GroupSpec], place: NodePlace) -> Any:
@@ -128,9 +124,9 @@ def release_node(key: str, place: NodePlace) -> None:
 
 
 def clean_up_machine(key: str, place: NodePlace) -> bool:
-    """Remove a node's processes and files without its agent, also after its machine has joined
-    again with a new id.
+    """Remove a node's processes and files without its agent.
 
+    This also works after its machine has joined again with a new id.
     Returns False if the machine is not in the cluster. Raises Ray's errors.
     """
     successors = find_successors(ray.nodes(), place.node_id)

@@ -1,6 +1,4 @@
-"""Connects a coordinator to its agents: finds, creates, polls and replaces them, and sends them
-orders.
-"""
+"""Finds, creates, polls and replaces a coordinator's agents, and sends them orders."""
 
 from __future__ import annotations
 
@@ -96,18 +94,16 @@ class AgentPool:
 
     def _make(self, index: int) -> Any:
         place = self._places[index]
-        return (
-            make_holder(self._spec, place)
-            if index in self._holders
-            else make_agent(self._spec, place, self.secrets)
-        )
+        if index in self._holders:
+            return make_holder(self._spec, place)
+        return make_agent(self._spec, place, self.secrets)
 
     def _add(self, places: Iterable[NodePlace]) -> None:
         for place in places:
             if place.index not in self._places:
-                self._places[place.index], self.seen[place.index] = (
-                    place,
-                    AgentObservation(place.index, None, self._clock.now()),
+                self._places[place.index] = place
+                self.seen[place.index] = AgentObservation(
+                    place.index, status=None, missing_since=self._clock.now()
                 )
 
     # taking over
@@ -122,24 +118,22 @@ class AgentPool:
         started = time.monotonic()
         self._add(await asyncio.to_thread(list_reserved_nodes, self._key))
         missing = list(self.seen)
-        limit = FIND_S
-        while missing and not self.closed and time.monotonic() - started < limit:
-            found = await asyncio.gather(*(self._find_agent(i) for i in missing))
-            answers |= {
-                index: answer
-                for index, answer in zip(missing, found, strict=True)
-                if answer is not None
-            }
+        limit_s = FIND_S
+        while missing and not self.closed and time.monotonic() - started < limit_s:
+            responses = await asyncio.gather(*(self._find_agent(i) for i in missing))
+            for index, answer in zip(missing, responses, strict=True):
+                if answer is not None:
+                    answers[index] = answer
             missing = [i for i in missing if i not in answers and not self.seen[i].node_lost]
-            limit = takeover_timeout_s(answers.values(), missing, ending())
+            limit_s = takeover_timeout_s(answers.values(), missing, ending())
             if missing:
                 for index in answers:  # or they would end themselves while we wait for the others
                     self._agents[index].follow.remote(0)
                 await asyncio.sleep(0.4 * self._heartbeat_s)
-        has_lost_state = len(answers) < len(self.seen) and not any(
-            found.state for found in answers.values()
-        )
-        return answers | await self._find_holders() if has_lost_state else answers
+        has_state = any(answer.state for answer in answers.values())
+        if len(answers) < len(self.seen) and not has_state:
+            answers |= await self._find_holders()
+        return answers
 
     async def _find_holders(self) -> dict[int, FollowResponse]:
         """Ask the copy holder for the saved state, which is the only record of its place."""
@@ -149,20 +143,17 @@ class AgentPool:
             _log.warning("the copy holders cannot be listed: %s", error)
             return {}
         calls = (asyncio.wait_for(agent.follow.remote(0), FIND_S) for agent in agents)
+        responses = await asyncio.gather(*calls, return_exceptions=True)
         answers: dict[int, FollowResponse] = {}
-        for agent, found in zip(
-            agents, await asyncio.gather(*calls, return_exceptions=True), strict=True
-        ):
-            if isinstance(found, BaseException):
-                _log.warning("a copy holder does not respond: %s", found)
-            elif (
-                found.state
-                and (place := found.state.group.membership.copy.holder)
-                and place.index == found.status.index
-            ):
+        for agent, answer in zip(agents, responses, strict=True):
+            if isinstance(answer, BaseException):
+                _log.warning("a copy holder does not respond: %s", answer)
+                continue
+            place = answer.state.group.membership.copy.holder if answer.state else None
+            if place and place.index == answer.status.index:
                 self._add([place])
                 self._agents[place.index] = agent
-                answers[place.index] = found
+                answers[place.index] = answer
         return answers
 
     async def _find_agent(self, index: int) -> FollowResponse | None:
@@ -174,7 +165,7 @@ class AgentPool:
             )
             return answer
         except NodeGone:
-            await self._lost(index)
+            await self._mark_node_lost(index)
             return None
         except Exception as error:
             _log.warning("agent %s does not respond yet: %s", index, error)
@@ -183,8 +174,8 @@ class AgentPool:
     async def lead(self, term: int, answers: Mapping[int, FollowResponse]) -> None:
         """Make the agents follow ``term`` from now on."""
         self.term = term
-        for index, found in answers.items():
-            self.heard(index, found.status)
+        for index, answer in answers.items():
+            self.heard(index, answer.status)
         await asyncio.gather(
             *(asyncio.wait_for(self._agents[i].follow.remote(term), FOLLOW_S) for i in answers),
             return_exceptions=True,
@@ -219,20 +210,20 @@ class AgentPool:
         while not (self.closed or self.seen[index].node_lost):
             agent = self._agents.get(index)
             if agent is None:
-                self._missed(index, died=True)
+                self._mark_missing(index, died=True)
                 await self._replace_agent(index)
                 continue
             try:
                 await self._poll(index, agent)
             except TimeoutError:
-                self._missed(index, died=False)
+                self._mark_missing(index, died=False)
                 await self._look_for_node(index)
             except (ActorDiedError, OutOfMemoryError) as error:
                 if isinstance(error, OutOfMemoryError):
                     self.seen[index] = replace(self.seen[index], killed_for_memory=True)
                 # First, so that a lost node is not reported as a lost agent.
                 await self._look_for_node(index)
-                self._missed(index, died=True)
+                self._mark_missing(index, died=True)
                 await self._replace_agent(index)
             except Exception as error:  # keep polling whatever Ray raises
                 if isinstance(error, RayTaskError) and isinstance(error.cause, StaleLeader):
@@ -244,7 +235,7 @@ class AgentPool:
                     os._exit(1)  # Ray starts a new coordinator if none leads
                 if not isinstance(error, RayActorError):
                     _log.warning("agent %s failed to answer: %s", index, error)
-                self._missed(index, died=False)
+                self._mark_missing(index, died=False)
                 await self._look_for_node(index)
                 await asyncio.sleep(0.1)
 
@@ -263,21 +254,17 @@ class AgentPool:
     async def _replace_agent(self, index: int) -> None:
         if self.closed:  # it ended on request
             return
-        had_one = self.seen[index].status is not None and index not in self._holders
+        had_agent = self.seen[index].status is not None and index not in self._holders
         try:
             self._agents[index] = await asyncio.to_thread(self._make, index)
-            found = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
-            if had_one:
-                self._say(
-                    AgentEvent(
-                        EventReason.COMPONENT_RESTARTED,
-                        f"node {self._places[index].label} has a new agent; "
-                        "its launcher is warming up",
-                    )
-                )
-            self.heard(index, found.status)
+            answer = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
+            if had_agent:
+                label = self._places[index].label
+                text = f"node {label} has a new agent; its launcher is warming up"
+                self._say(AgentEvent(EventReason.COMPONENT_RESTARTED, text))
+            self.heard(index, answer.status)
         except NodeGone:
-            await self._lost(index)
+            await self._mark_node_lost(index)
         except Exception as error:
             _log.warning("agent %s cannot be created yet: %s", index, error)
             await self._look_for_node(index)
@@ -292,54 +279,57 @@ class AgentPool:
             )
             alive = True
         except NodeGone:
-            await self._lost(index)
+            await self._mark_node_lost(index)
         except Exception as error:
             _log.warning("Ray does not report on node %s: %s", index, error)
         if self.seen[index].missing_since is not None:
             self.seen[index] = replace(self.seen[index], alive=alive)
 
-    async def _lost(self, index: int) -> None:
-        if not self.seen[index].node_lost:
-            # If all nodes are on this machine, we can end the ranks ourselves.
-            ended = is_only_machine() and not await asyncio.to_thread(
-                clean_up_group, f"{self._key}.{index}", keep_snapshots=True
-            )
-            self.seen[index] = replace(
-                self.seen[index],
-                node_lost=True,
-                ranks_ended_by=self._clock.now() + (0.0 if ended else RANKS_END_S),
-            )
-            self._changed(True)
+    async def _mark_node_lost(self, index: int) -> None:
+        if self.seen[index].node_lost:
+            return
+        ranks_ended = False
+        if is_only_machine():  # then we can end the ranks ourselves
+            node_key = f"{self._key}.{index}"
+            survivors = await asyncio.to_thread(clean_up_group, node_key, keep_snapshots=True)
+            ranks_ended = not survivors
+        ended_by = self._clock.now() + (0.0 if ranks_ended else RANKS_END_S)
+        self.seen[index] = replace(self.seen[index], node_lost=True, ranks_ended_by=ended_by)
+        self._changed(True)
 
     def heard(self, index: int, status: AgentStatus) -> None:
+        """Record an agent's status, unless it is outdated."""
         if self.seen[index].node_lost:  # a late answer
             return
-        known = self.seen[index].status
-        same = known is not None and known.incarnation == status.incarnation
-        if known is not None and same and known.version > status.version:
+        previous = self.seen[index].status
+        if previous is not None and previous.incarnation != status.incarnation:
+            previous = None  # it came from an earlier agent
+        if previous is not None and previous.version > status.version:
             return
-        old = known.notes_left_out + len(known.notes) if known is not None and same else 0
-        for rank, reason, text in status.notes[max(0, old - status.notes_left_out) :]:
-            self._say(AgentEvent(reason, text, rank, again=not old))
-        for generation, text in status.jumps[
-            len(known.jumps) if known is not None and same else 0 :
-        ]:
-            self._say(AgentEvent(EventReason.CURVE_JUMPED, text, again=True, generation=generation))
+        self._report_new_events(status, previous)
         now = self._clock.now()
         offset = self._offsets.setdefault(index, ClockOffset())
         offset.heard(status, now)
-        routine = (
-            known is not None
-            and same
-            and known.version == status.version
-            and self.seen[index].missing_since is None
-        )
+        has_changed = previous is None or previous.version != status.version
+        was_missing = self.seen[index].missing_since is not None
         self.seen[index] = AgentObservation(
             index, shift_to_local_clock(status, offset.seconds), heard_at=now
         )
-        self._changed(not routine)
+        self._changed(has_changed or was_missing)
 
-    def _missed(self, index: int, died: bool) -> None:
+    def _report_new_events(self, status: AgentStatus, previous: AgentStatus | None) -> None:
+        known_notes = 0
+        known_jumps = 0
+        if previous is not None:
+            known_notes = previous.notes_left_out + len(previous.notes)
+            known_jumps = len(previous.jumps)
+        first_new_note = max(0, known_notes - status.notes_left_out)
+        for rank, reason, text in status.notes[first_new_note:]:
+            self._say(AgentEvent(reason, text, rank, again=not known_notes))
+        for generation, text in status.jumps[known_jumps:]:
+            self._say(AgentEvent(EventReason.CURVE_JUMPED, text, again=True, generation=generation))
+
+    def _mark_missing(self, index: int, died: bool) -> None:
         known = self.seen[index]
         self.seen[index] = replace(
             known, missing_since=known.missing_since or self._clock.now(), died=died or known.died
@@ -377,9 +367,9 @@ class AgentPool:
     async def call(
         self, order: AgentOrder[ResponseT], everyone: bool = False, without: Collection[int] = ()
     ) -> Mapping[int, ResponseT]:
-        """Send an order to the lineup, or to all agents but copy holders.
+        """Send an order to the active nodes, or to all agents but copy holders.
 
-        One stands in for an absent lineup. See ``call_each``.
+        A copy holder stands in if all active nodes are absent. See ``call_each``.
         """
         if everyone:
             return await self.call_each(
@@ -409,21 +399,21 @@ class AgentPool:
         return by_node
 
     def each(self) -> list[Callable[[AgentOrder[Any]], Awaitable[Any]]]:
-        """Return ``call_one`` for each agent of the lineup, in its order."""
+        """Return ``call_one`` for each active node, in their order."""
         return [partial(self.call_one, index) for index in self._spec.value.active_indexes]
 
     def save(self, state: SavedGroup, keepers: Iterable[int]) -> asyncio.Event:
         """Send a state to its keepers. The event is set once one of them has it."""
-        pickled, accepted = PickledArgument(state), asyncio.Event()
+        pickled = PickledArgument(state)
+        accepted = asyncio.Event()
 
         async def send(index: int) -> None:
             with contextlib.suppress(Exception):
                 await self.call_one(index, KeepState(), pickled)
                 accepted.set()
 
-        self._saves = [task for task in self._saves if not task.done()] + [
-            asyncio.create_task(send(index)) for index in keepers
-        ]
+        self._saves = [task for task in self._saves if not task.done()]
+        self._saves += [asyncio.create_task(send(index)) for index in keepers]
         return accepted
 
     # ending
@@ -448,7 +438,7 @@ class AgentPool:
         self.released.add(place.index)
 
     async def release_holders(self) -> bool:
-        """Release those that are left, without waiting for long.
+        """Release the remaining copy holders, without waiting for long.
 
         Return whether all are cleaned up.
         """
@@ -467,8 +457,9 @@ class AgentPool:
         return await run_in_thread(clean_up_machine, self._key, place)
 
     async def _sweep_when_back(self, place: NodePlace) -> None:
-        """Orphan cleanup skips running groups, so the machine's snapshots would fill its memory
-        until the job ends.
+        """Clean up a lost machine once it has joined again.
+
+        Orphan cleanup skips running groups, so the snapshots would stay until the job ends.
         """
         while not self.closed:
             await asyncio.sleep(RETURN_CHECK_S)

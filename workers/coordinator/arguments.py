@@ -16,8 +16,8 @@ T = TypeVar("T")
 
 
 def split_arguments(*arguments: object) -> list[bytes]:
-    whole = pickle.dumps(arguments)
-    return [whole[at : at + PIECE] for at in range(0, len(whole), PIECE)]
+    data = pickle.dumps(arguments)
+    return [data[start : start + PIECE] for start in range(0, len(data), PIECE)]
 
 
 def join_arguments(pieces: Sequence[bytes]) -> Any:

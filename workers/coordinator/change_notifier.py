@@ -13,25 +13,28 @@ class ChangeNotifier:
 
     def __init__(self) -> None:
         self.count = 0
-        self._known: tuple[object, ...] = ()
-        self._more = asyncio.Event()
+        self._summary: tuple[object, ...] = ()
+        self._changed = asyncio.Event()
 
     def look(self, group: Group) -> None:
-        recovered = sum(i.recovered_at is not None for i in group.history.incidents)
-        known = (
+        """Wake the waiting calls if the group has an important change."""
+        recovered = [
+            incident for incident in group.history.incidents if incident.recovered_at is not None
+        ]
+        summary = (
             describe_phase(group)[0],
             group.generation.number,
             len(group.history.incidents),
-            recovered,
+            len(recovered),
             group.membership,
         )
-        if known != self._known:
-            self._known = known
+        if summary != self._summary:
+            self._summary = summary
             self.count += 1
-            self._more.set()
-            self._more = asyncio.Event()
+            self._changed.set()
+            self._changed = asyncio.Event()
 
     async def after(self, seen: int) -> int:
         while self.count <= seen:
-            await self._more.wait()
+            await self._changed.wait()
         return self.count

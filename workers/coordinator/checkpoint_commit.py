@@ -1,6 +1,6 @@
-"""The coordinator's side of the two-phase commit: every agent writes its node's share, then the
-manifest is written.
+"""The coordinator's side of the two-phase commit of a checkpoint.
 
+Every agent writes its node's share, then the coordinator writes the manifest.
 A checkpoint is committed only if all shares are written and its generation is still current. After
 STALL_S without progress, the write is abandoned, and its files are removed once storage responds.
 """
@@ -46,7 +46,7 @@ DISCARD_S = 10.0
 
 
 class OrderBroadcaster(Protocol):
-    """Sends an order to the agents of the lineup, and returns their answers by node."""
+    """Sends an order to the agents of the active nodes, and returns their answers by node."""
 
     def __call__(
         self, order: AgentOrder[ResponseT], /, *, without: Collection[int] = ()
@@ -65,14 +65,19 @@ class _PendingCommit:
         self.given_up = False
         self.record: CheckpointRecord | None = None
 
-    def run(self, *whole: Any) -> CheckpointRecord:
-        self.record = commit_checkpoint(*whole, wanted=lambda: self._leads() and not self.given_up)
+    def run(self, *arguments: Any) -> CheckpointRecord:
+        self.record = commit_checkpoint(
+            *arguments, wanted=lambda: self._leads() and not self.given_up
+        )
         return self.record
 
 
 @dataclass
 class CheckpointCommitter:
-    """``progress`` returns that of the writes of all agents."""
+    """Saves checkpoints, and cleans up after failed writes.
+
+    ``progress`` returns the combined progress of all agents.
+    """
 
     spec: GroupSpec
     call: OrderBroadcaster
@@ -88,49 +93,9 @@ class CheckpointCommitter:
 
         Report a second one if storage commits it after the timeout.
         """
-        started = self.now()
-        spec = self.spec
-        step = task.step
-        generation = task.generation
-        commit = _PendingCommit(lambda: self.leading == generation)
+        commit = _PendingCommit(lambda: self.leading == task.generation)
         try:
-            if self._tidying is not None:  # it may remove the folder that this save writes
-                await asyncio.wait_for(asyncio.shield(self._tidying), STALL_S)
-            await asyncio.wait_for(self.calls.settled(), STALL_S)
-            await self.require_mounted()
-            await self.calls.make(
-                claim_ownership,
-                spec.storage_url,
-                FolderOwner(spec.job_id, spec.attempt, generation),
-                limit_s=STALL_S,
-            )
-            # The previous coordinator may have committed it without reporting it.
-            record = await self.calls.make(
-                find_committed_checkpoint,
-                spec.storage_url,
-                spec.job_id,
-                step,
-                spec.attempt,
-                generation,
-                task.is_base,
-                limit_s=STALL_S,
-            )
-            if record is None:
-                shares = await self._shares(task)
-                await self.require_mounted()
-                whole = (
-                    spec.storage_url,
-                    spec.job_id,
-                    spec.attempt,
-                    generation,
-                    step,
-                    spec.world_size,
-                    shares,
-                    started,
-                    self.now(),
-                )
-                record = await self.calls.make(commit.run, *whole, task.is_base, limit_s=STALL_S)
-            self.report(CheckpointSaved(record))
+            self.report(CheckpointSaved(await self._write_and_commit(task, commit)))
         except Exception as error:
             commit.given_up = True
             self.report(self._failure(task, getattr(error, "cause", None) or error))
@@ -138,15 +103,56 @@ class CheckpointCommitter:
                 self._tidying = asyncio.create_task(self._tidy(task, commit))
             await asyncio.wait({self._tidying}, timeout=DISCARD_S)
 
+    async def _write_and_commit(
+        self, task: SaveCheckpoint, commit: _PendingCommit
+    ) -> CheckpointRecord:
+        started = self.now()
+        spec = self.spec
+        if self._tidying is not None:  # it may remove the folder that this save writes
+            await asyncio.wait_for(asyncio.shield(self._tidying), STALL_S)
+        await asyncio.wait_for(self.calls.settled(), STALL_S)
+        await self.require_mounted()
+        owner = FolderOwner(spec.job_id, spec.attempt, task.generation)
+        await self.calls.make(claim_ownership, spec.storage_url, owner, limit_s=STALL_S)
+        # The previous coordinator may have committed it without reporting it.
+        record = await self.calls.make(
+            find_committed_checkpoint,
+            spec.storage_url,
+            spec.job_id,
+            task.step,
+            spec.attempt,
+            task.generation,
+            task.is_base,
+            limit_s=STALL_S,
+        )
+        if record is not None:
+            return record
+        shares = await self._write_shares(task)
+        await self.require_mounted()
+        return await self.calls.make(
+            commit.run,
+            spec.storage_url,
+            spec.job_id,
+            spec.attempt,
+            task.generation,
+            task.step,
+            spec.world_size,
+            shares,
+            started,
+            self.now(),
+            task.is_base,
+            limit_s=STALL_S,
+        )
+
     async def require_mounted(self) -> None:
-        """Raises NotMounted, OSError."""
+        """Check that the job's folder is there. Raises NotMounted, OSError."""
         await self.calls.make(
             require_mounted, self.spec.storage_url, self.spec.owns_folder, limit_s=STALL_S
         )
 
     def _failure(self, task: SaveCheckpoint, error: BaseException) -> TaskFailed:
         if isinstance(error, TimeoutError):
-            return TaskFailed(task, str(error) or self._hung(), storage_away=True)
+            return TaskFailed(task, str(error) or self._describe_stall(), storage_away=True)
         if isinstance(error, UnusableSnapshot):
             return TaskFailed(task, str(error), unusable=True)
         if isinstance(error, RayActorError | _AgentSilentError):
@@ -163,11 +169,11 @@ class CheckpointCommitter:
             storage_away=_is_from_storage(error, url),
         )
 
-    async def _tidy(self, task: SaveCheckpoint, given_up: _PendingCommit) -> None:
+    async def _tidy(self, task: SaveCheckpoint, commit: _PendingCommit) -> None:
         """Remove the files of an abandoned write once no thread uses them."""
         await self.calls.settled()
-        if given_up.record is not None:
-            self.report(CheckpointSaved(given_up.record, late=True))
+        if commit.record is not None:
+            self.report(CheckpointSaved(commit.record, late=True))
             return
         with contextlib.suppress(Exception):
             await self.calls.make(
@@ -180,17 +186,13 @@ class CheckpointCommitter:
                 limit_s=STALL_S,
             )
 
-    async def _shares(self, task: SaveCheckpoint) -> list[NodeShare]:
+    async def _write_shares(self, task: SaveCheckpoint) -> list[NodeShare]:
         """Let all nodes write their shares.
 
-        After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilent.
+        After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilentError.
         """
-        work = asyncio.ensure_future(
-            self.call(
-                WriteShare(task.step, task.generation, task.repairs, task.is_base),
-                without=task.absent,
-            )
-        )
+        order = WriteShare(task.step, task.generation, task.repairs, task.is_base)
+        work = asyncio.ensure_future(self.call(order, without=task.absent))
         last = None
         moved_at = time.monotonic()
         while not work.done():
@@ -205,16 +207,14 @@ class CheckpointCommitter:
             elif not work.done() and time.monotonic() - moved_at > STALL_S:
                 if not await self._abandon(task, work):
                     raise _AgentSilentError
-                written = (
-                    f" ({last.bytes} of {last.total_bytes} bytes were written)"
-                    if last is not None
-                    else ""
-                )
-                raise TimeoutError(self._hung() + written)
+                text = self._describe_stall()
+                if last is not None:
+                    text += f" ({last.bytes} of {last.total_bytes} bytes were written)"
+                raise TimeoutError(text)
         return [share for shares in work.result().values() for share in shares]
 
     async def _abandon(self, task: SaveCheckpoint, work: asyncio.Future[Any]) -> bool:
-        """Return whether all agents have confirmed it. They do even while storage hangs."""
+        """Abandon the write. Return whether all agents confirm. They do even if storage hangs."""
         work.cancel()
         with contextlib.suppress(Exception):
             await asyncio.wait_for(
@@ -223,7 +223,7 @@ class CheckpointCommitter:
             return True
         return False
 
-    def _hung(self) -> str:
+    def _describe_stall(self) -> str:
         return (
             f"{self.spec.storage_url} accepted no data for {STALL_S:.0f} s, "
             "so this checkpoint was abandoned. The previous checkpoint is intact. "
@@ -232,8 +232,9 @@ class CheckpointCommitter:
 
 
 def _is_from_storage(error: BaseException, storage_url: str) -> bool:
-    """The write is its own probe, because a small one would fit where a checkpoint does not.
+    """Return whether storage has caused a write to fail.
 
+    The write is its own probe, because a small one would fit where a checkpoint does not.
     Clients of object stores raise any type.
     """
     if isinstance(error, StateError):

@@ -1,5 +1,4 @@
-"""Lists the checkpoints in storage for a recovery, and stores what later attempts must know about
-this group.
+"""Lists the checkpoints in storage for a recovery, and stores what later attempts must know.
 
 Late answers are dropped. Storage that never responds does not block later requests.
 """
@@ -49,8 +48,11 @@ USED_IN = frozenset({CoordinatorState.LOCATING, CoordinatorState.STAGING})
 
 @dataclass
 class CatalogReader:
-    """``found``: None until storage was read in this recovery; ``refused``: why this attempt may
-    not use the folder; ``run_ended``: the outcome of an earlier attempt.
+    """Reads the job's folder for the coordinator, and writes marks and the outcome there.
+
+    ``found``: None until storage was read in this recovery.
+    ``refused``: why this attempt may not use the folder.
+    ``run_ended``: the outcome of an earlier attempt.
     """
 
     spec: GroupSpec
@@ -69,7 +71,10 @@ class CatalogReader:
 
     @property
     def last_step(self) -> LastStep | None:
-        """No recovery waits for it. Without it, the incident's figures are still lower bounds."""
+        """The last step in the stored metrics of earlier generations, once it has been read.
+
+        No recovery waits for it. Without it, the incident's figures are still lower bounds.
+        """
         read = self._last_steps.get(self.group().generation.number)
         return read.result() if read and read.done() and not read.exception() else None
 
@@ -79,24 +84,19 @@ class CatalogReader:
         Call this after each decision.
         """
         group = self.group()
+        generation = group.generation.number
         if group.stage not in USED_IN:
-            self.found = self.problem = None
-        if (
-            group.stage in (CoordinatorState.TRAINING, CoordinatorState.CLOSING)
-            and group.generation.number != self._swept_generation
-        ):
+            self.found = None
+            self.problem = None
+        has_recovered = group.stage in (CoordinatorState.TRAINING, CoordinatorState.CLOSING)
+        if has_recovered and generation != self._swept_generation:
+            self._swept_generation = generation
             # If this fails, the next generation tries again.
-            self._swept_generation = group.generation.number
-            start_thread(
-                remove_bases, self.spec.storage_url, self.spec.attempt, group.generation.number
-            )
-        if needs_last_step(group) and group.generation.number not in self._last_steps:
-            before = (self.spec.attempt, group.generation.number)
-            self._last_steps = {
-                group.generation.number: start_thread(
-                    lambda: SegmentStore(self.spec.storage_url, before).last_step()
-                )
-            }
+            start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, generation)
+        if needs_last_step(group) and generation not in self._last_steps:
+            before = (self.spec.attempt, generation)
+            read = start_thread(lambda: SegmentStore(self.spec.storage_url, before).last_step())
+            self._last_steps = {generation: read}
         if group.stored.kept_step is not None:
             self._mark(mark_kept, group.stored.kept_step)
         for rollback in group.protection.rollbacks:
@@ -113,8 +113,8 @@ class CatalogReader:
 
     async def read(self, asked_at: float) -> None:
         """List the checkpoints. Errors are kept in ``problem`` and ``refused``."""
-        found = None
-        past = -1
+        entries = None
+        past_generation = -1
         refused = None
         problem = None
         run_ended = None
@@ -134,25 +134,24 @@ class CatalogReader:
                 self.after_rollbacks = await run_in_thread(
                     first_after_rollbacks, spec.storage_url, limit_s=READ_S
                 )
-            found, past = listed
+            entries, past_generation = listed
         except Fenced as error:
             refused = str(error)
         except TimeoutError:
             problem = f"{self.spec.storage_url} did not respond within {READ_S:.0f} s"
         except Exception as error:
-            problem = (
-                str(error) if isinstance(error, StateError) else f"{type(error).__name__}: {error}"
-            )
-            # Else the error may come from the origin's storage.
+            is_explained = isinstance(error, StateError)
+            problem = str(error) if is_explained else f"{type(error).__name__}: {error}"
+            # If the job has an origin, the error may come from that storage.
             if self.group().storage_is_untried and self.spec.origin is None:
                 refused = explain_refusal(self.spec.storage_url, error)
         group = self.group()
         if group.stage is CoordinatorState.LOCATING and group.since == asked_at:
-            self.found = found
+            self.found = entries
             self.refused = refused
             self.problem = problem
             self.run_ended = run_ended
-            self.past_generation = max(self.past_generation, past)
+            self.past_generation = max(self.past_generation, past_generation)
 
     async def leave_outcome(self) -> None:
         """Store the outcome, in case the cluster is lost before the server learns it.
@@ -186,8 +185,9 @@ class CatalogReader:
 def read_catalog(
     spec: GroupSpec, generation: int, protection: ProtectionState | None = None
 ) -> tuple[tuple[CatalogEntry, ...], int]:
-    """Return (checkpoints in the job's folder, newest first; newest generation of this attempt
-    found there, or -1).
+    """Return the job's checkpoints, newest first, and this attempt's newest generation in storage.
+
+    That generation is -1 if there is none.
 
     Claims the folder, so that earlier attempts can no longer commit. Removes their incomplete
     checkpoints, unless all complete ones were lost: the incomplete ones then count as damaged, so
@@ -195,25 +195,25 @@ def read_catalog(
     this job starts from. Raises Fenced, OSError.
     """
     require_mounted(spec.storage_url, spec.owns_folder)
-    past = generation_in_storage(spec.storage_url, spec.attempt)
-    claim_ownership(spec.storage_url, FolderOwner(spec.job_id, spec.attempt, max(generation, past)))
-    found = [_without_foreign(c, spec.job_id) for c in list_checkpoints(spec.storage_url)]
-    whole = any(c.problem is None for c in found)
-    if whole or not has_ever_committed(spec.storage_url):
-        remove_uncommitted(spec.storage_url, spec.attempt, max(generation, past))
-        # Next to complete ones, they are reported as skipped.
-        found = [c for c in found if c.manifest or whole]
+    past_generation = generation_in_storage(spec.storage_url, spec.attempt)
+    newest_generation = max(generation, past_generation)
+    claim_ownership(spec.storage_url, FolderOwner(spec.job_id, spec.attempt, newest_generation))
+    refs = [_reject_foreign(ref, spec.job_id) for ref in list_checkpoints(spec.storage_url)]
+    has_complete = any(ref.problem is None for ref in refs)
+    if has_complete or not has_ever_committed(spec.storage_url):
+        remove_uncommitted(spec.storage_url, spec.attempt, newest_generation)
+        # Next to complete checkpoints, uncommitted ones are reported as skipped.
+        refs = [ref for ref in refs if ref.manifest or has_complete]
     require_mounted(spec.storage_url, is_claimed=True)  # it may have gone during the listing
     abandons = (protection or ProtectionState()).abandons
-    if spec.origin is not None and all(
-        c.abandoned or abandons(c.step, c.attempt, c.generation) for c in found
-    ):
-        return to_catalog_entries(read_origin(spec.origin)), past
-    listed = list(to_catalog_entries(found))
-    if found:
+    abandoned = (ref.abandoned or abandons(ref.step, ref.attempt, ref.generation) for ref in refs)
+    if spec.origin is not None and all(abandoned):
+        return to_catalog_entries(read_origin(spec.origin)), past_generation
+    entries = list(to_catalog_entries(refs))
+    if refs:
         with suppress(StateError, OSError):  # the job can resume without a base
-            listed[0] = replace(listed[0], base=find_base(spec.storage_url, found[0]))
-    return tuple(listed), past
+            entries[0] = replace(entries[0], base=find_base(spec.storage_url, refs[0]))
+    return tuple(entries), past_generation
 
 
 def to_catalog_entries(listed: Iterable[CheckpointRef]) -> tuple[CatalogEntry, ...]:
@@ -222,13 +222,11 @@ def to_catalog_entries(listed: Iterable[CheckpointRef]) -> tuple[CatalogEntry, .
 
 
 def _convert(ref: CheckpointRef) -> CatalogEntry:
-    found = CatalogEntry(ref.url, ref.step, ref.problem, ref.finite, ref.manifest)
-    found = replace(found, abandoned=ref.abandoned, attempt=ref.attempt, generation=ref.generation)
-    return (
-        replace(found, world_size=ref.record.world_size, ruined=ref.record.ruined)
-        if ref.record
-        else found
-    )
+    entry = CatalogEntry(ref.url, ref.step, ref.problem, ref.finite, ref.manifest)
+    entry = replace(entry, abandoned=ref.abandoned, attempt=ref.attempt, generation=ref.generation)
+    if ref.record:
+        return replace(entry, world_size=ref.record.world_size, ruined=ref.record.ruined)
+    return entry
 
 
 def read_origin(origin: Origin) -> list[CheckpointRef]:
@@ -244,17 +242,15 @@ def read_origin(origin: Origin) -> list[CheckpointRef]:
     except FileNotFoundError:
         return []
     named = parse_folder_name(name)
-    older = (
-        c
-        for c in list_checkpoints(storage_url)
-        if named is None or age_key(c.step, c.attempt, c.generation) <= age_key(*named)
-    )
-    if origin.is_of_other_project:  # the ranks would trust a later step as the job's own
-        older = (c for c in older if c.step <= origin.step)
-    return [
-        _without_foreign(replace(c, abandoned=c.abandoned and c.url != origin.url), origin.job_id)
-        for c in older
-    ]
+    refs = []
+    for ref in list_checkpoints(storage_url):
+        if named is not None and age_key(ref.step, ref.attempt, ref.generation) > age_key(*named):
+            continue
+        if origin.is_of_other_project and ref.step > origin.step:
+            continue  # the ranks would trust a later step as the job's own
+        abandoned = ref.abandoned and ref.url != origin.url
+        refs.append(_reject_foreign(replace(ref, abandoned=abandoned), origin.job_id))
+    return refs
 
 
 def _refuse_planted(origin: Origin, storage_url: str) -> None:
@@ -269,8 +265,8 @@ def _refuse_planted(origin: Origin, storage_url: str) -> None:
         )
 
 
-def _without_foreign(found: CheckpointRef, job_id: str) -> CheckpointRef:
-    if found.record is None or found.record.job_id == job_id:
-        return found
-    text = f"it belongs to job {found.record.job_id} and was copied here. Remove it"
-    return replace(found, problem=CheckpointProblem(RestoreRejection.DAMAGED, text))
+def _reject_foreign(ref: CheckpointRef, job_id: str) -> CheckpointRef:
+    if ref.record is None or ref.record.job_id == job_id:
+        return ref
+    text = f"it belongs to job {ref.record.job_id} and was copied here. Remove it"
+    return replace(ref, problem=CheckpointProblem(RestoreRejection.DAMAGED, text))

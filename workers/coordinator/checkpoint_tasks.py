@@ -1,5 +1,4 @@
-"""Runs the tasks of ``workers.policy.checkpoints.checkpointing`` and collects their results for the
-next decision.
+"""Runs the tasks of ``workers.policy.checkpoints.checkpointing``.
 
 Every task ends with a result.
 """
@@ -62,8 +61,10 @@ RESTORE_TEST_S = 330.0  # for a restore test; agents give up sooner
 
 
 class CheckpointTasks:
-    """``each``: see Agents; ``progress``: see Committer; ``changed`` is called after each result
-    and each task.
+    """Runs checkpoint tasks, and collects their results for the next decision.
+
+    ``each``: see ``AgentPool``. ``progress``: see ``CheckpointCommitter``.
+    ``changed`` is called after each result and each task.
     """
 
     def __init__(
@@ -109,12 +110,10 @@ class CheckpointTasks:
                 case SaveCheckpoint():
                     await self.committer.save(task)
                 case TryRestore(url, step):
-                    answers = await asyncio.wait_for(
-                        self._call(TryShare(url, step)), RESTORE_TEST_S
-                    )
-                    self._report(
-                        RestoreTried(task, tuple(answers[index] for index in sorted(answers)))
-                    )
+                    call = self._call(TryShare(url, step))
+                    answers = await asyncio.wait_for(call, RESTORE_TEST_S)
+                    results = tuple(answers[index] for index in sorted(answers))
+                    self._report(RestoreTried(task, results))
                 case NameDifference():
                     self._report(await self._name_difference(task))
                 case VerifyCheckpoint():
@@ -124,9 +123,8 @@ class CheckpointTasks:
         except RayActorError:
             self._report(TaskFailed(task, "KeepStep's agent on a node died"))
         except Exception as error:
-            self._report(
-                TaskFailed(task, str(error) or f"{self._spec.storage_url} did not respond in time")
-            )
+            problem = str(error) or f"{self._spec.storage_url} did not respond in time"
+            self._report(TaskFailed(task, problem))
         finally:
             del self.running[task]
             self._changed()
@@ -151,65 +149,60 @@ class CheckpointTasks:
         await self.committer.require_mounted()  # or missing files would count as damage
         if problem is not None or task.drilled:
             return CheckpointVerified(task, None if problem is None else str(problem), seconds)
-        found = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
+        refs = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
         kept_steps = await self._calls.make(
             list_kept_steps, self._spec.storage_url, limit_s=STALL_S
         )
-        return CheckpointVerified(task, None, seconds, to_catalog_entries(found), kept_steps)
+        return CheckpointVerified(task, None, seconds, to_catalog_entries(refs), kept_steps)
 
     async def _prune(self, urls: tuple[str, ...]) -> CheckpointsPruned:
         """Remove checkpoints, then the frozen files that only they needed.
 
         Continue after errors, but stop at a timeout.
         """
-        gone = []
-        stuck = []
+        removed = []
+        problems = []
         for url in urls:
             try:
                 if await self._calls.make(remove_checkpoint, url, limit_s=STALL_S):
-                    gone.append(url)
+                    removed.append(url)
             except TimeoutError:
-                stuck.append(f"{url} was not removed within {STALL_S:.0f} s")
+                problems.append(f"{url} was not removed within {STALL_S:.0f} s")
                 break
             except OSError as error:
-                stuck.append(str(error))
+                problems.append(str(error))
         else:
             try:
                 await self._calls.make(
                     remove_unneeded, self._spec.storage_url, self._spec.attempt, limit_s=STALL_S
                 )
             except OSError as error:  # also a timeout
-                stuck.append(
+                problems.append(
                     "frozen files that no checkpoint needs were not removed: "
                     f"{str(error) or 'storage did not respond in time'}"
                 )
-        return CheckpointsPruned(tuple(gone), tuple(stuck))
+        return CheckpointsPruned(tuple(removed), tuple(problems))
 
     async def corrupt_newest(self, damaged: Collection[str]) -> str:
         """Run the drill: damage the newest intact checkpoint, then read it back.
 
         Raises ValueError if there is none, or it is pinned.
         """
-        found = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
-        newest = next(
-            (
-                c
-                for c in found
-                if c.record is not None and c.url not in damaged and c.url not in self._drilled
-            ),
-            None,
-        )
-        if newest is None or newest.record is None:
+        refs = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
+        spoiled = {*damaged, *self._drilled}
+        intact = [ref for ref in refs if ref.record is not None and ref.url not in spoiled]
+        if not intact:
             raise ValueError("there is no intact checkpoint to damage. Wait for the next one")
+        newest = intact[0]
         self._drilled.add(newest.url)
         try:
-            done = await self._calls.make(corrupt_byte, newest.url, limit_s=STALL_S)
+            damage = await self._calls.make(corrupt_byte, newest.url, limit_s=STALL_S)
         except Exception:
             self._drilled.discard(newest.url)
             raise
         self.start(VerifyCheckpoint(newest.url, drilled=True))
         return (
-            f"step {newest.step}: {done}. The event StateUnusable follows when KeepStep notices. "
+            f"step {newest.step}: {damage}. The event StateUnusable follows when KeepStep notices. "
             "A restart uses the previous checkpoint"
         )
 
@@ -220,10 +213,11 @@ async def read_back_checkpoint(
     """Verify a checkpoint in storage: each node reads back the files that it has written.
 
     Return None if every byte was read and is correct, else the worst problem. ``readers``: the
-    lineup. Raises OSError.
+    active nodes. Raises OSError.
 
-    The manifest decides what must be read, so every file counts once, whatever has happened to
-    the lineup since the commit. If a node does not answer, the coordinator reads its files."""
+    The manifest decides what must be read, so every file counts once, even if the active nodes
+    have changed since the commit. If a node does not answer, the coordinator reads its files.
+    """
     try:
         files = await calls.make(list_array_files, url, limit_s=STALL_S)
     except StateError as error:
@@ -235,11 +229,13 @@ async def read_back_checkpoint(
     answers = await asyncio.gather(*asked, return_exceptions=True)
     problems = [answer for answer in answers if isinstance(answer, CheckpointProblem)]
     if problems:
-        return min(problems, key=lambda problem: problem.why is not RestoreRejection.DAMAGED)
+        damage = [problem for problem in problems if problem.why is RestoreRejection.DAMAGED]
+        return damage[0] if damage else problems[0]
     for share, answer in zip(shares.values(), answers, strict=True):
-        if answer is not None and (
-            problem := await calls.make(verify_checkpoint, url, share, limit_s=_limit_s(share))
-        ):
+        if answer is None:  # the node has verified its share
+            continue
+        problem = await calls.make(verify_checkpoint, url, share, limit_s=_limit_s(share))
+        if problem:
             return problem
     return None
 

@@ -14,7 +14,7 @@ from workers.contract.messages import RankReport
 ALIKE_S = 0.25  # smaller offsets count as zero
 JUMP_S = 2.0  # if the offset grows by more, the clock was changed; the message was not just late
 
-_TIMES = tuple(f.name for f in fields(RankReport) if f.name.endswith("_at"))
+_TIMES = tuple(field.name for field in fields(RankReport) if field.name.endswith("_at"))
 
 
 @dataclass
@@ -29,9 +29,9 @@ class ClockOffset:
     def heard(self, status: AgentStatus, now: float) -> None:
         if status.at is None:
             return
-        found = now - status.at
-        if self.smallest is None or found < self.smallest or found - self.smallest > JUMP_S:
-            self.smallest = found
+        offset_s = now - status.at
+        if self.smallest is None or offset_s < self.smallest or offset_s - self.smallest > JUMP_S:
+            self.smallest = offset_s
 
     @property
     def seconds(self) -> float:
@@ -42,7 +42,7 @@ def shift_to_local_clock(status: AgentStatus, offset: float) -> AgentStatus:
     """Return the status with the times of its ranks moved by ``offset`` seconds."""
     if not offset:
         return status
-    return replace(status, ranks=tuple(_shift_times(r, offset) for r in status.ranks))
+    return replace(status, ranks=tuple(_shift_times(rank, offset) for rank in status.ranks))
 
 
 def _shift_times(rank: RankReport, offset: float) -> RankReport:

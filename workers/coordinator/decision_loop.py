@@ -7,7 +7,7 @@ from it. So a successor notices if the keepers of the newest state are gone.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from keepstep.protocol.report import Source
@@ -20,6 +20,7 @@ from workers.contract.messages import (
     GroupPhase,
     GroupReport,
     Outcome,
+    RankReport,
     StaleServer,
 )
 from workers.policy.accounting import build_timesheet
@@ -50,26 +51,23 @@ TIME_ACCOUNT_S = 60.0  # between saves, if only steps and account change
 TAKE_OVER_S = 10.0
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
 
-FollowsState = (
-    StopRanks | LaunchGeneration | AllowRestore | ChangeActiveNodes | RestartRank
-)  # the state is saved before these orders, or with them
+# The state is saved before these orders, or with them.
+FollowsState = StopRanks | LaunchGeneration | AllowRestore | ChangeActiveNodes | RestartRank
 
 
 def _find_newest_state(
-    found: Collection[FollowResponse], keepers: int
+    answers: Collection[FollowResponse], keepers: int
 ) -> tuple[SavedGroup | None, bool]:
     """Return the newest state, and whether an order may have followed from a newer one."""
-    kept = max(
-        (one.state for one in found if one.state is not None),
-        key=lambda state: state.stamp,
-        default=None,
-    )
+    states = (answer.state for answer in answers if answer.state is not None)
+    kept = max(states, key=lambda state: state.stamp, default=None)
     # A spare gets no stamps, so it cannot tell whether it is still a keeper.
     if kept and len(kept.group.members) > keepers:
-        witnesses = {one.status.index for one in found if one.stamp > (0, 0)}
+        witnesses = {answer.status.index for answer in answers if answer.stamp > (0, 0)}
         if witnesses.isdisjoint(kept.group.spec.active_indexes):
             return kept, True
-    return kept, any(one.stamp > (kept.stamp if kept else (0, 0)) for one in found)
+    kept_stamp = kept.stamp if kept else (0, 0)
+    return kept, any(answer.stamp > kept_stamp for answer in answers)
 
 
 def takeover_timeout_s(
@@ -80,11 +78,13 @@ def takeover_timeout_s(
 ) -> float:
     """Return how many seconds a takeover waits for the ``missing`` agents."""
     kept, outdated = _find_newest_state(found, keepers)
-    # A silent node that is not in the saved lineup may have replaced one, and know a newer state.
-    complete = (
-        kept is not None and not outdated and set(missing) <= set(kept.group.spec.active_indexes)
-    )
-    return TAKE_OVER_S if complete or ending else FIND_S
+    if ending:
+        return TAKE_OVER_S
+    if kept is None or outdated:
+        return FIND_S
+    # A silent node that was not active may have replaced an active one, and know a newer state.
+    all_were_active = set(missing) <= set(kept.group.spec.active_indexes)
+    return TAKE_OVER_S if all_were_active else FIND_S
 
 
 def _with_progress_of(saved: Group, group: Group) -> Group:
@@ -103,8 +103,9 @@ def _strip_for_saving(group: Group) -> Group:
 
 
 class CoordinatorCore:
-    """``term``: 0 until it has taken over.
+    """Holds a group's state, decides its next step, and tracks what must be saved.
 
+    ``term``: 0 until it has taken over.
     ``sequence`` counts the states to save, ``version`` all changes.
     """
 
@@ -132,14 +133,14 @@ class CoordinatorCore:
         """
         kept, outdated = _find_newest_state(found, self._most_keepers)
         self._takeover_generation = kept.group.generation.number if kept else None
-        known = max((term for one in found for term in (one.term, one.stamp[0])), default=0)
+        known_term = max((max(answer.term, answer.stamp[0]) for answer in found), default=0)
         # The clock keeps terms growing even if no agent remembers them.
-        self.term = max(known + 1, int(now))
+        self.term = max(known_term + 1, int(now))
         group = kept.group if kept else self.group
         group = group.with_log(next_seq=self.term * TERM_NUMBERS)
         now = max(now, kept.at) if kept else now
         if outdated and group.result.outcome is None:
-            newest = max(group.generation.number, *(one.status.generation for one in found))
+            newest = max(group.generation.number, *(answer.status.generation for answer in found))
             group = group.with_generation(number=newest).with_result(is_outdated=True)
             group = group.close(now, Outcome.LOST, Reason.NODE_LOST, STATE_LOST)
         elif kept is not None:
@@ -155,43 +156,43 @@ class CoordinatorCore:
         decision = decide_group(
             before, replace(seen, end=self.end_request, grant=self.grant, fence=self._fence), now
         )
-        group = self.group = decision.group
-        self.version += group != before
+        self.group = decision.group
+        if self.group != before:
+            self.version += 1
         keepers = self._choose_keepers((*seen.agents, *seen.others))
-        saved = self._saved
-        if (
-            saved is not None
-            and keepers == self.keepers
-            and group.time_account.until // TIME_ACCOUNT_S
-            == saved.time_account.until // TIME_ACCOUNT_S
-            and _with_progress_of(saved, _strip_for_saving(group)) == saved
-        ):
+        if keepers == self.keepers and self._is_saved(self.group):
             return decision, False
-        self._saved = _strip_for_saving(group)
+        self._saved = _strip_for_saving(self.group)
         self.keepers = keepers
         self.sequence += 1
         return decision, True
 
-    def _choose_keepers(self, seen: tuple[AgentObservation, ...]) -> dict[int, str | None]:
-        """Take one responding agent from each stretch of the members, so that the keepers rarely
-        share a rack.
-        """
+    def _is_saved(self, group: Group) -> bool:
+        """Return whether the saved state lacks at most the recent progress."""
+        saved = self._saved
+        if saved is None:
+            return False
+        if group.time_account.until // TIME_ACCOUNT_S != saved.time_account.until // TIME_ACCOUNT_S:
+            return False
+        return _with_progress_of(saved, _strip_for_saving(group)) == saved
+
+    def _choose_keepers(self, agents: tuple[AgentObservation, ...]) -> dict[int, str | None]:
+        """Take a responding agent from each stretch of members, so keepers rarely share a rack."""
         responding = {
-            a.index: a.status.incarnation
-            for a in seen
-            if a.status and a.missing_since is None and not a.node_lost
+            agent.index: agent.status.incarnation
+            for agent in agents
+            if agent.status and agent.missing_since is None and not agent.node_lost
         }
         members = [place.index for place in self.group.members]
         count = min(self._most_keepers, len(members))
-        stretches = (
-            members[n * len(members) // count : (n + 1) * len(members) // count]
-            for n in range(count)
-        )
-        chosen = (
-            next((index for index in stretch if index in responding), stretch[0])
-            for stretch in stretches
-        )
-        return {index: responding.get(index) for index in chosen}
+        keepers = {}
+        for number in range(count):
+            start = number * len(members) // count
+            end = (number + 1) * len(members) // count
+            candidates = (index for index in members[start:end] if index in responding)
+            keeper = next(candidates, members[start])
+            keepers[keeper] = responding.get(keeper)
+        return keepers
 
     def saved(self, now: float) -> SavedGroup:
         return SavedGroup(self.term, self.sequence, _strip_for_saving(self.group), now)
@@ -253,12 +254,12 @@ class CoordinatorCore:
         return True
 
     def end(self, grace_s: float, save: bool, now: float, will_resume: bool = False) -> None:
-        known = self.end_request or self.group.end
-        self.end_request = (
-            known.asked_again(grace_s, save, will_resume)
-            if known
-            else EndRequest(now, grace_s, save, will_resume)
-        )
+        """Record a request to end the group, or merge it with an earlier one."""
+        earlier = self.end_request or self.group.end
+        if earlier:
+            self.end_request = earlier.asked_again(grace_s, save, will_resume)
+        else:
+            self.end_request = EndRequest(now, grace_s, save, will_resume)
 
     def _reports_ranks(self, phase: GroupPhase, now: float) -> bool:
         """Return whether the server should get the ranks again.
@@ -268,32 +269,25 @@ class CoordinatorCore:
         interval_s = self.group.spec.processes / RANKS_PER_SECOND
         if interval_s <= 1 or phase is GroupPhase.ENDED:
             return True
-        last, at = self._ranks_reported
-        if (phase, self.group.generation.number) == last and now - at < interval_s:
+        current = (phase, self.group.generation.number)
+        reported, reported_at = self._ranks_reported
+        if current == reported and now - reported_at < interval_s:
             return False
-        self._ranks_reported = (phase, self.group.generation.number), now
+        self._ranks_reported = (current, now)
         self.version += 1  # the server may have seen this version without ranks
         return True
 
     def report(self, seen: GroupObservation, now: float, stored: bool = False) -> GroupReport:
-        """``stored``: the caller stores the report, and keeps the ranks that it has if there are
-        none.
+        """Return the group's report for the server.
+
+        ``stored``: the caller stores the report, and keeps the ranks that it has if there are none.
         """
         group = self.group
         phase, message = describe_phase(group)
         ranks = list_rank_reports(group, seen)
-        steps = [job_step(r, group.protection.starts.counts_from_zero) for r in ranks]
-        restore = group.restore
-        is_restored = restore is not None and (
-            group.progress.reports_steps or restore.source != Source.NONE
-        )
-        listed = (
-            (*(ranks or group.ranks), *group.serving)
-            if not stored or self._reports_ranks(phase, now)
-            else ()
-        )
-        if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
-            listed = tuple(replace(r, tail="") if r.tail else r for r in listed)
+        listed: tuple[RankReport, ...] = ()
+        if not stored or self._reports_ranks(phase, now):
+            listed = _list_reported_ranks(group, ranks)
         statuses = [agent.status for agent in (*seen.agents[-1:], *seen.agents[:1]) if agent.status]
         report = GroupReport(
             job_id=group.spec.job_id,
@@ -305,7 +299,7 @@ class CoordinatorCore:
             message=message if group.storage_wait else group.result.message or message,
             waits_for_storage=group.storage_wait is not None,
             ranks=correct_safe_steps(group, listed),
-            step=min((s for s in steps if s), default=None) if steps and all(steps) else None,
+            step=_find_slowest_step(group, ranks),
             best_step=group.progress.best_step,
             counted_step=group.progress.counted_step,
             longest_pause=group.progress.longest_pause,
@@ -318,8 +312,8 @@ class CoordinatorCore:
             checks=group.stored.checks,
             saving=sum_save_progress((*seen.agents, *seen.others)),
             started_at=group.started_at,
-            resumed_step=restore.step if restore and is_restored else resumed_step(group, ranks),
-            restored_from=restore.source if restore else Source.NONE,
+            resumed_step=_find_resumed_step(group, ranks),
+            restored_from=group.restore.source if group.restore else Source.NONE,
             outcome=group.result.outcome if phase == GroupPhase.ENDED else None,
             checkpoint_step=group.checkpoint_step,
             unsaved=group.result.unsaved,
@@ -335,3 +329,25 @@ class CoordinatorCore:
             protection=group.protection if self.term else None,
         )
         return report.without_history() if group.result.is_outdated else report
+
+
+def _list_reported_ranks(group: Group, ranks: Sequence[RankReport]) -> tuple[RankReport, ...]:
+    listed = (*(ranks or group.ranks), *group.serving)
+    if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
+        return tuple(replace(rank, tail="") if rank.tail else rank for rank in listed)
+    return listed
+
+
+def _find_slowest_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
+    """Return the step that all ranks have reached; None if a rank has no step yet."""
+    steps = [job_step(rank, group.protection.starts.counts_from_zero) for rank in ranks]
+    if not all(steps):
+        return None
+    return min((step for step in steps if step), default=None)
+
+
+def _find_resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
+    restore = group.restore
+    if restore is not None and (group.progress.reports_steps or restore.source != Source.NONE):
+        return restore.step
+    return resumed_step(group, ranks)

@@ -13,6 +13,8 @@ LONGEST_REST_S = 2.0
 
 
 class DecisionPacer:
+    """Times the decisions: soon after a change, and less often for mere heartbeats."""
+
     def __init__(self) -> None:
         self.woken = asyncio.Event()
         self._routine_at = 0.0  # on the loop's clock
@@ -31,15 +33,13 @@ class DecisionPacer:
         ``cost_s``: the CPU time of the last one.
         """
         rest_s = min(BEFORE_CHANGES * cost_s, LONGEST_REST_S) if cost_s > FREE_S else 0.0
-        self._routine_at = asyncio.get_running_loop().time() + min(
-            BEFORE_HEARTBEATS * cost_s, LONGEST_REST_S
-        )
+        routine_rest_s = min(BEFORE_HEARTBEATS * cost_s, LONGEST_REST_S)
+        self._routine_at = asyncio.get_running_loop().time() + routine_rest_s
         if rest_s:
             await asyncio.sleep(rest_s)
+        remaining_s = None if limit_s is None else max(0.0, limit_s - rest_s)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(
-                self.woken.wait(), None if limit_s is None else max(0.0, limit_s - rest_s)
-            )
+            await asyncio.wait_for(self.woken.wait(), remaining_s)
         self.woken.clear()
         if self._timer is not None:
             self._timer.cancel()

@@ -1,5 +1,6 @@
-"""PURE: gives each node's launch order the ports that it needs: of its neighbors, its parity group,
-and its place in the rounds' tree.
+"""PURE: gives each node's launch order the ports that it needs.
+
+Those are the ports of its neighbors, its parity group, and its place in the rounds' tree.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from workers.replication.round_rules import children_of, parent_of
 def build_launch_orders(
     order: LaunchOrder, spec: GroupSpec, ports: Sequence[PeerAddress]
 ) -> list[LaunchOrder]:
-    """Return an order for each node of the lineup.
+    """Return an order for each active node.
 
     ``ports``: theirs. Raises ValueError if one is missing.
     """
@@ -27,16 +28,16 @@ def build_launch_orders(
     if len(ports) != count:
         raise ValueError(f"only {len(ports)} of {count} agents have reported their port")
     order = replace(order, holders=tuple(ports) if order.restore.world_size else ())
-    return [
-        replace(
+    orders = []
+    for position, parity_group in enumerate(covered_members(spec, ports)):
+        index = spec.active_indexes[position]
+        neighbors = (spec.neighbor(index, 1), spec.neighbor(index, -1))
+        node_order = replace(
             order,
-            neighbors=tuple(
-                ports[spec.positions[spec.neighbor(spec.active_indexes[at], side)]]
-                for side in (1, -1)
-            ),
-            parity_group=group,
-            parent=ports[parent_of(at)] if at else None,
-            children=tuple(ports[child] for child in children_of(at, count)),
+            neighbors=tuple(ports[spec.positions[neighbor]] for neighbor in neighbors),
+            parity_group=parity_group,
+            parent=ports[parent_of(position)] if position else None,
+            children=tuple(ports[child] for child in children_of(position, count)),
         )
-        for at, group in enumerate(covered_members(spec, ports))
-    ]
+        orders.append(node_order)
+    return orders

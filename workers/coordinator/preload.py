@@ -17,9 +17,7 @@ import workers.coordinator.actor  # noqa: F401
 
 
 def renew() -> None:
-    """In a new fork of the template, read fsspec's files again, because they may have a newer
-    login.
-    """
+    """Read fsspec's files again in a new fork of the template. They may have a newer login."""
     config.conf.clear()
     config.set_conf_files(config.conf_dir, config.conf)
     config.set_conf_env(config.conf)

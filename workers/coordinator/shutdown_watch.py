@@ -1,6 +1,4 @@
-"""Tells a coordinator which of its nodes shut down, and tells those nodes when the group
-has ended.
-"""
+"""Tells a coordinator which of its nodes shut down, and tells them when the group has ended."""
 
 from __future__ import annotations
 
@@ -23,13 +21,16 @@ WRITE_S = 10.0
 
 
 class ShutdownWatch:
-    """``found``: by node id. Its methods only log errors, so call them again."""
+    """Reads the nodes' shutdown notifications, and confirms the end of the group.
+
+    ``found``: by node id. Its methods only log errors, so call them again.
+    """
 
     def __init__(self, clock: SteadyClock) -> None:
         self.found: dict[str, NodeShutdown] = {}
         self._clock = clock
         self._calls = BoundedExecutor(4)
-        # Coordinators run there.
+        # Coordinators run on the head node.
         self._head = ray.get_runtime_context().get_node_id() if ray.is_initialized() else None
 
     async def read(self, group: Group) -> None:
@@ -37,18 +38,18 @@ class ShutdownWatch:
             return
         node_ids = {self._head, *(place.node_id for place in group.members)}
         try:
-            notices = await self._calls.make(connected_notices().read, node_ids, limit_s=TIMEOUT_S)
+            time_left = await self._calls.make(
+                connected_notices().read, node_ids, limit_s=TIMEOUT_S
+            )
         except Exception as error:
             _log.warning("Ray does not say which nodes shut down: %r", error)
             return
         now = self._clock.now()
-        new = {
-            node_id: NodeShutdown(now, now + left_s, node_id == self._head)
-            for node_id, left_s in notices.items()
-        }
-        self.found = {
-            node_id: self.found.get(node_id, shutdown) for node_id, shutdown in new.items()
-        }
+        shutdowns = {}
+        for node_id, left_s in time_left.items():
+            new = NodeShutdown(now, now + left_s, node_id == self._head)
+            shutdowns[node_id] = self.found.get(node_id, new)
+        self.found = shutdowns
 
     async def confirm_end(self, group: Group, report: GroupReport) -> bool:
         """Let the nodes go, and return whether that worked.
