@@ -43,7 +43,10 @@ GONE = (
 
 
 class ExecManager:
-    """Every call raises ValueError with a message for the user if it is not possible."""
+    """Runs the commands of one job on this node.
+
+    Every call raises ValueError with a message for the user if it is not possible.
+    """
 
     def __init__(
         self, mask: SecretMask, environment: JobEnvironment, launcher: LauncherClient
@@ -127,31 +130,25 @@ class _ExecSession:
         self._exit_code: int | None = None
         self._has_terminal = order.terminal is not None
         self._why_cut_short = b""
+        masker_class = EchoStreamMasker if order.terminal else StreamMasker
+        if order.terminal:
+            env["TERM"] = order.terminal.term
         with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
-            self._link, link = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            ours.enter_context(self._link).setsockopt(
-                socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES
-            )
-            theirs.enter_context(link)
-            own, streams = _open_terminal(order.terminal) if order.terminal else _open_pipes()
-            self._stdin, *outputs = (
-                ours.enter_context(FileIO(fd, "w" if fd == own[0] else "r")) for fd in own
-            )
-            for fd in set(streams):
+            self._link, their_link = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            ours.enter_context(self._link)
+            self._link.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
+            theirs.enter_context(their_link)
+            our_fds, their_fds = _open_terminal(order.terminal) if order.terminal else _open_pipes()
+            self._stdin = ours.enter_context(FileIO(our_fds[0], "w"))
+            outputs = [ours.enter_context(FileIO(fd, "r")) for fd in our_fds[1:]]
+            for fd in set(their_fds):
                 theirs.callback(os.close, fd)
-            for fd in (*own, self._link.fileno()):
+            for fd in (*our_fds, self._link.fileno()):
                 os.set_blocking(fd, False)
-            self._outputs = [
-                (file, (EchoStreamMasker if order.terminal else StreamMasker)(mask))
-                for file in outputs
-            ]
-            env |= {"TERM": order.terminal.term} if order.terminal else {}
-            socket.send_fds(
-                self._link,
-                [encode_message(StartExec(list(order.command), str(launcher.cwd), env))],
-                streams,
-            )
-            _start_parent(launcher, link, streams[2])
+            self._outputs = [(file, masker_class(mask)) for file in outputs]
+            start = StartExec(list(order.command), str(launcher.cwd), env)
+            socket.send_fds(self._link, [encode_message(start)], their_fds)
+            _start_parent(launcher, their_link, their_fds[2])
             self._files = ours.pop_all()
 
     async def write(self, given: ExecInput) -> int:
@@ -185,12 +182,8 @@ class _ExecSession:
         async with self._reading:
             if number == self._last.number + 1 and self._last.exit_code is None:
                 if self._exit_code is None and not self._ended:
-                    await _wait_until_ready(
-                        [
-                            self._link.fileno(),
-                            *(file.fileno() for file, _ in self._outputs if not file.closed),
-                        ]
-                    )
+                    open_fds = [file.fileno() for file, _ in self._outputs if not file.closed]
+                    await _wait_until_ready([self._link.fileno(), *open_fds])
                 if self._ended:
                     raise ValueError(GONE)
                 self._last = self._take(number)
@@ -202,15 +195,15 @@ class _ExecSession:
             return self._last
 
     def _take(self, number: int) -> ExecOutput:
-        """Look for the exit first: after it, empty streams prove that the output is complete."""
-        self._check_exit()
+        """Return the output that is available, with the exit code once it is complete."""
+        self._check_exit()  # first: after the exit, empty streams prove that the output is complete
         chunks = [_read_available(file) for file, _ in self._outputs]
         if self._exit_code is None or any(chunks):
             stdout, *stderr = (
-                stream.feed(chunk) for chunk, (_, stream) in zip(chunks, self._outputs, strict=True)
+                masker.feed(chunk) for chunk, (_, masker) in zip(chunks, self._outputs, strict=True)
             )
             return ExecOutput(number, stdout, b"".join(stderr))
-        stdout, *stderr = (stream.end() for _, stream in self._outputs)
+        stdout, *stderr = (masker.end() for _, masker in self._outputs)
         return ExecOutput(number, stdout, b"".join(stderr) + self._why_cut_short, self._exit_code)
 
     def _check_exit(self) -> None:
@@ -290,9 +283,8 @@ async def _wait_until_ready(fds: list[int], write: bool = False) -> None:
     """Wait until one of the files can be read or written, at most WAIT_S."""
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
-    add, remove = (
-        (loop.add_writer, loop.remove_writer) if write else (loop.add_reader, loop.remove_reader)
-    )
+    add = loop.add_writer if write else loop.add_reader
+    remove = loop.remove_writer if write else loop.remove_reader
     for fd in fds:
         add(fd, ready.set)
     try:

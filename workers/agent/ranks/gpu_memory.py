@@ -53,10 +53,9 @@ class UnownedMemory:
 def gpus_of_job(
     reading: Mapping[str, Any], vendor: GpuVendor, env: Mapping[str, str]
 ) -> dict[str, Any]:
-    """Return the GPUs of a probe's reading that ``env`` selects by number, UUID or the start of a
-    UUID.
+    """Return the GPUs of a probe's reading that ``env`` selects.
 
-    Leave out what is in doubt.
+    It may name them by number, UUID or the start of a UUID. Leave out what is in doubt.
     """
     names = identify_gpus(vendor, env)
     uuids = tuple(name for name in names if name.startswith("GPU-"))
@@ -75,9 +74,8 @@ def _measure_unowned(gpu: Mapping[str, Any]) -> UnownedMemory:
     }
     # The driver does not read both at the same moment.
     size = max(0, gpu["used"] - sum(running.values()))
-    return UnownedMemory(
-        size, gpu["total"], tuple(int(pid) for pid in gpu["processes"] if pid not in running)
-    )
+    other_pids = tuple(int(pid) for pid in gpu["processes"] if pid not in running)
+    return UnownedMemory(size, gpu["total"], other_pids)
 
 
 def _has_trained(rank: RankReport) -> bool:
@@ -88,20 +86,19 @@ def _has_trained(rank: RankReport) -> bool:
 
 def describe_leaked_memory(now: Mapping[str, UnownedMemory], before: Mapping[str, int]) -> str:
     """Describe the GPUs that have more unowned memory than ``before``; empty if there are none."""
-    found = []
+    leaks = []
     for index, gpu in now.items():
-        more = gpu.size - before.get(index, gpu.size)
-        if more > TOLERANCE * gpu.total:
-            owner = (
-                f"process {', '.join(map(str, gpu.pids))}"
-                if gpu.pids
-                else "the driver names no process"
-            )
-            found.append(f"GPU {index} still holds {more / GB:.1f} GB ({owner})")
-    return ", ".join(found)
+        leaked_bytes = gpu.size - before.get(index, gpu.size)
+        if leaked_bytes > TOLERANCE * gpu.total:
+            pids = ", ".join(map(str, gpu.pids))
+            owner = f"process {pids}" if pids else "the driver names no process"
+            leaks.append(f"GPU {index} still holds {leaked_bytes / GB:.1f} GB ({owner})")
+    return ", ".join(leaks)
 
 
 class GpuMemoryGate:
+    """Lets a generation start once the memory of its GPUs is free."""
+
     def __init__(
         self, context: NodeContext, launcher: LauncherClient, ranks: RankProcesses
     ) -> None:
@@ -126,7 +123,8 @@ class GpuMemoryGate:
             self._wait = asyncio.create_task(
                 run_in_thread(self._await_release, self._vendor, trained)
             )
-        self._generation, wait = generation, self._wait
+        self._generation = generation
+        wait = self._wait
         await asyncio.wait([wait], timeout=wait_s)
         if wait.done():
             wait.result()
@@ -136,8 +134,9 @@ class GpuMemoryGate:
         self._closed.set()
 
     def _await_release(self, vendor: GpuVendor, trained: bool) -> None:
-        """The job may fit beside what is left, so it gets one try.
+        """Wait at most RELEASE_S for the memory of ended ranks. Raises GpuOccupied.
 
+        The job may fit beside what is left, so it gets one try.
         If it then finishes no step, the node is to blame.
         """
         deadline = time.monotonic() + RELEASE_S
@@ -145,11 +144,11 @@ class GpuMemoryGate:
         if trained:  # it fits, so don't wait for the same memory again
             self._before |= self._tolerated
         with closing(self._probe):
-            while (
-                (held := describe_leaked_memory(now := self._read(vendor), self._before))
-                and not tried
-                and time.monotonic() < deadline
-            ):
+            while True:
+                gpus = self._read(vendor)
+                held = describe_leaked_memory(gpus, self._before)
+                if not held or tried or time.monotonic() >= deadline:
+                    break
                 if self._closed.wait(POLL_S):
                     return
         remedy = "Look for the owner with nvidia-smi or amd-smi, or reset the GPU"
@@ -166,9 +165,9 @@ class GpuMemoryGate:
                 f"The ranks restart, but may run out of memory. {remedy}"
             )
             self._context.notes.add(spec.processes_on(index)[0], EventReason.LONG_PAUSE, text)
-        self._tolerated = {index: gpu.size for index, gpu in now.items() if held}
+        self._tolerated = {index: gpu.size for index, gpu in gpus.items()} if held else {}
         self._before |= {
-            index: min(gpu.size, self._before.get(index, gpu.size)) for index, gpu in now.items()
+            index: min(gpu.size, self._before.get(index, gpu.size)) for index, gpu in gpus.items()
         }
 
     def _read(self, vendor: GpuVendor) -> dict[str, UnownedMemory]:

@@ -1,6 +1,6 @@
-"""The rank processes of one node: started through the launcher, watched through their status pages,
-and reported to the coordinator.
+"""The rank processes of one node.
 
+We start them through the launcher, watch their status pages, and report them to the coordinator.
 Only one generation runs at a time. Before we signal a rank, we mark its report as ours. ``stop``
 returns only when no process of any rank is left.
 """
@@ -118,14 +118,13 @@ class RankProcesses:
     def restart(self, number: int, restarts: int) -> None:
         """Replace the process of a serving rank that has restarted ``restarts`` times.
 
-        If it still runs, kill it: the next call finds it
-        ended, so two never run at once.
+        If it still runs, kill it. The next call finds it ended, so two never run at once.
         """
         rank = self._ranks[number]
         if rank.report.restarts != restarts:
             return
         if rank.report.ended_at is not None:
-            self._start(number, rank.order, None, restarts=restarts + 1)
+            self._start(number, rank.order, staged=None, restarts=restarts + 1)
         elif rank.report.pid is not None:
             send_signal(rank.report.pid, signal.SIGKILL)
 
@@ -158,11 +157,11 @@ class RankProcesses:
             place.node_id,
             local_rank,
             generation,
-            None,
-            RankState.LAUNCHED,
-        )
-        report = replace(
-            report, started_at=time.time(), node_name=place.name, role=spec.role_of(number)
+            pid=None,
+            state=RankState.LAUNCHED,
+            started_at=time.time(),
+            node_name=place.name,
+            role=spec.role_of(number),
         )
         if local_rank == 0 and spec.resources.gpus_per_node:
             # As Ray assigned them, whatever the job's `env` claims.
@@ -307,24 +306,26 @@ class RankProcesses:
 
     @property
     def living(self) -> bool:
-        return any(r.report.ended_at is None for r in self._ranks.values())
+        return any(rank.report.ended_at is None for rank in self._ranks.values())
 
     @property
     def all_training(self) -> bool:
         """Return whether every training rank is running and has finished a new step."""
         return all(
-            r.report.new_step_at is not None and r.report.ended_at is None for r in self._training
+            rank.report.new_step_at is not None and rank.report.ended_at is None
+            for rank in self._training
         )
 
     @property
     def all_succeeded(self) -> bool:
         """Return whether this node has training ranks, and all have exited with code 0."""
-        return bool(self._training) and all(r.report.exit_code == 0 for r in self._training)
+        return bool(self._training) and all(rank.report.exit_code == 0 for rank in self._training)
 
     def reports(self) -> tuple[RankReport, ...]:
+        reports = (rank.report for rank in self._ranks.values())
         if self._agent_drill is not None:
-            return tuple(replace(r.report, drill=self._agent_drill) for r in self._ranks.values())
-        return tuple(r.report for r in self._ranks.values())
+            return tuple(replace(report, drill=self._agent_drill) for report in reports)
+        return tuple(reports)
 
     def verdict(self) -> MergedVerdict | None:
         return merge_verdicts([rank.verdict for rank in self._training if rank.verdict])
@@ -332,40 +333,32 @@ class RankProcesses:
     def metrics(self) -> dict[str, float]:
         """Return the newest metrics of the job's last and first rank, if they run here."""
         metrics: dict[str, float] = {}
-        for rank in map(self._ranks.get, (self._context.spec.world_size - 1, 0)):
-            with contextlib.suppress(ValueError):
-                metrics |= (
-                    rank.status_page.read().metrics
-                    if rank is not None and rank.status_page is not None
-                    else {}
-                )
+        for number in (self._context.spec.world_size - 1, 0):
+            rank = self._ranks.get(number)
+            if rank is not None and rank.status_page is not None:
+                with contextlib.suppress(ValueError):
+                    metrics |= rank.status_page.read().metrics
         return metrics
 
     def finished_step(self) -> int:
         """Return the newest step that a rank has finished. Any thread may call it."""
-        return max(
-            (
-                status_page.step
-                for rank in list(self._ranks.values())
-                if (status_page := rank.status_page)
-            ),
-            default=0,
-        )
+        pages = [rank.status_page for rank in list(self._ranks.values())]
+        return max((page.step for page in pages if page), default=0)
 
     def pids(self) -> dict[int, int]:
         """Return the process of each running rank."""
         return {
-            n: r.report.pid
-            for n, r in self._ranks.items()
-            if r.report.ended_at is None and r.report.pid is not None
+            number: rank.report.pid
+            for number, rank in self._ranks.items()
+            if rank.report.ended_at is None and rank.report.pid is not None
         }
 
     def ports(self) -> dict[int, int]:
         """Return the rank behind each port of this node, if the strategy gives ranks their own."""
         return {
-            int(r.order.peers[number].rpartition(":")[2]): number
-            for number, r in self._ranks.items()
-            if r.order.peers
+            int(rank.order.peers[number].rpartition(":")[2]): number
+            for number, rank in self._ranks.items()
+            if rank.order.peers
         }
 
     def silent(self) -> dict[int, float]:
@@ -382,33 +375,34 @@ class RankProcesses:
         return {number: rank.signs.idle_s for number, rank in self._ranks.items()}
 
     def quiet(self) -> dict[int, float]:
-        """Return the seconds since each running rank last printed or used the CPU; empty unless the
-        job sets ``silence_s``.
+        """Return the seconds since each running rank last printed or used the CPU.
+
+        The result is empty unless the job sets ``silence_s``.
         """
-        living = {n: r for n, r in self._ranks.items() if r.report.ended_at is None}
-        return (
-            {n: r.signs.quiet_s for n, r in living.items()}
-            if self._context.spec.timeouts.silence_s is not None
-            else {}
-        )
+        if self._context.spec.timeouts.silence_s is None:
+            return {}
+        return {
+            number: rank.signs.quiet_s
+            for number, rank in self._ranks.items()
+            if rank.report.ended_at is None
+        }
 
     def read_status_pages(self, only_urgent: bool = False) -> None:
         """Update the reports from the status pages. Urgent changes wake the coordinator."""
         read = WatchedRank.follow if only_urgent else WatchedRank.read_status_page
-        previous = [(urgent_fields(r.report), r.verdict) for r in self._ranks.values()]
+        limits_silence = self._context.spec.timeouts.silence_s is not None
+        previous = self._list_urgent_values()
         for number, rank in self._ranks.items():
-            if rank.report.ended_at is None:
-                read(rank)
-                if rank.report.pid is not None:
-                    rank.signs.sample(
-                        rank.report.pid,
-                        self._log_pump.progress(number),
-                        self._context.spec.timeouts.silence_s is not None,
-                    )
-        if self._read_notes() or previous != [
-            (urgent_fields(r.report), r.verdict) for r in self._ranks.values()
-        ]:
+            if rank.report.ended_at is not None:
+                continue
+            read(rank)
+            if rank.report.pid is not None:
+                rank.signs.sample(rank.report.pid, self._log_pump.progress(number), limits_silence)
+        if self._read_notes() or previous != self._list_urgent_values():
             self._context.notify_change()
+
+    def _list_urgent_values(self) -> list[object]:
+        return [(urgent_fields(rank.report), rank.verdict) for rank in self._ranks.values()]
 
     def _read_notes(self) -> bool:
         """Collect the notes of the ranks. Returns whether there are new ones."""
@@ -444,14 +438,9 @@ class RankProcesses:
     def training_status_page(self, number: int) -> StatusPage | None:
         """Return the status page of a rank that is running and has reported a step."""
         rank = self._ranks.get(number)
-        return (
-            rank.status_page
-            if rank
-            and rank.report.step
-            and not rank.report.counted
-            and rank.report.ended_at is None
-            else None
-        )
+        if rank is None or rank.report.ended_at is not None:
+            return None
+        return rank.status_page if rank.report.step and not rank.report.counted else None
 
     # requests to running ranks
 
@@ -462,7 +451,7 @@ class RankProcesses:
 
     def separate_replicas(self) -> None:
         with contextlib.suppress(FileExistsError):
-            # So that it follows no link.
+            # An exclusive creation follows no link.
             self._context.shm_files.separate_replicas().touch(exist_ok=False)
         self.separates_replicas = True
         self._context.notify_change()

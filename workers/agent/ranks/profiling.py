@@ -33,6 +33,8 @@ PROBLEM_CHARACTERS = 1000
 
 
 class ProfileCollector:
+    """Takes the profiles of a node's ranks, one at a time for each rank."""
+
     def __init__(self, context: NodeContext, ranks: RankProcesses) -> None:
         self._context = context
         self._ranks = ranks
@@ -61,20 +63,16 @@ class ProfileCollector:
 
     async def take(self, profile: Profile) -> None:
         """Get the trace, store it, and remove it from this node."""
-        folder, link = (
-            self._context.tmp / f"trace-{profile.id}",
-            self._context.shm_files.trace(profile.rank),
-        )
+        folder = self._context.tmp / f"trace-{profile.id}"
+        link = self._context.shm_files.trace(profile.rank)
         try:
             folder.mkdir()
             link.unlink(missing_ok=True)
             link.symlink_to(folder)
-            traced = await self._traced(profile)
-            profile = (
-                await run_in_thread(self._store, profile, folder, limit_s=UPLOAD_S)
-                if traced
-                else self._failed(profile, INTERRUPTED)
-            )
+            if await self._request_trace(profile):
+                profile = await run_in_thread(self._store, profile, folder, limit_s=UPLOAD_S)
+            else:
+                profile = self._failed(profile, INTERRUPTED)
         except Exception as error:
             profile = self._failed(profile, _explain_store_failure(error))
         finally:
@@ -91,13 +89,11 @@ class ProfileCollector:
                 await asyncio.sleep(RETRY_S)
 
     def _status_page(self, profile: Profile) -> StatusPage | None:
-        return (
-            self._ranks.training_status_page(profile.rank)
-            if self._ranks.generation == profile.generation
-            else None
-        )
+        if self._ranks.generation != profile.generation:
+            return None
+        return self._ranks.training_status_page(profile.rank)
 
-    async def _traced(self, profile: Profile) -> bool:
+    async def _request_trace(self, profile: Profile) -> bool:
         """Ask the rank, and return whether it answered before it ended."""
         status_page = self._status_page(profile)
         if status_page is None:
@@ -110,28 +106,21 @@ class ProfileCollector:
 
     def _store(self, profile: Profile, folder: Path) -> Profile:
         steps, problem = read_rank_json(folder / RESULT, tuple[int | None, str | None])
-        found = [
+        traces = [
             (path, suffix)
             for suffix in SUFFIXES
             for path in folder.rglob(f"*{suffix.removesuffix('.gz')}")
         ]
-        if problem or not found:
-            return self._failed(
-                profile,
-                problem
-                or (
-                    "the profiler wrote no trace. "
-                    "Check the rank's log, and the disk space on its node"
-                ),
-            )
-        path, suffix = found[0]
+        if problem:
+            return self._failed(profile, problem)
+        if not traces:
+            remedy = "Check the rank's log, and the disk space on its node"
+            return self._failed(profile, f"the profiler wrote no trace. {remedy}")
+        path, suffix = traces[0]
+        name = profile.id + suffix
         chunks = LocalFolder(path.parent).read(path.name)
-        size = self._write(
-            profile.id + suffix, _gzip_chunks(chunks) if suffix.endswith(".gz") else chunks
-        )
-        return replace(
-            profile, state=ProfileState.READY, steps=steps, file=profile.id + suffix, bytes=size
-        )
+        size = self._write(name, _gzip_chunks(chunks) if suffix.endswith(".gz") else chunks)
+        return replace(profile, state=ProfileState.READY, steps=steps, file=name, bytes=size)
 
     def _failed(self, profile: Profile, problem: str) -> Profile:
         return replace(
@@ -141,10 +130,8 @@ class ProfileCollector:
         )
 
     def _record(self, profile: Profile) -> None:
-        self._write(
-            f"{profile.id}.json",
-            iter([json.dumps(asdict(profile), ensure_ascii=False).encode(errors="replace")]),
-        )
+        data = json.dumps(asdict(profile), ensure_ascii=False).encode(errors="replace")
+        self._write(f"{profile.id}.json", iter([data]))
 
     def _write(self, name: str, chunks: Iterator[bytes]) -> int:
         return open_folder(self._context.spec.storage_url).child(FOLDER).write(name, chunks)[0]

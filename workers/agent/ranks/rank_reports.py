@@ -30,9 +30,9 @@ class StepTimeWindow:
 
     def moved(self, totals: StepTimes | None) -> StepTimeWindow:
         """Return the window that ends at ``totals``."""
-        if totals is None or (
-            self.recent is not None and totals.steps < ENOUGH_STEPS <= self.recent.steps
-        ):
+        if totals is None:
+            return self
+        if self.recent is not None and totals.steps < ENOUGH_STEPS <= self.recent.steps:
             return self
         newest = _subtract_times(self.next_start, totals)
         if newest.seconds - newest.between_steps >= WINDOW_S and newest.steps >= ENOUGH_STEPS:
@@ -53,13 +53,13 @@ def apply_status_page(report: RankReport, status_page: StatusView, await_step: i
 
     ``await_step``: the first step that no earlier generation has finished.
     """
-    new = [at for step, at in status_page.steps if step >= await_step]
+    new_step_times = [at for step, at in status_page.steps if step >= await_step]
+    state = report.state
+    if state == RankState.LAUNCHED and (status_page.step or status_page.phase is RankPhase.SERVE):
+        state = RankState.RUNNING
     return replace(
         report,
-        state=RankState.RUNNING
-        if (status_page.step or status_page.phase is RankPhase.SERVE)
-        and report.state == RankState.LAUNCHED
-        else report.state,
+        state=state,
         phase=status_page.phase,
         phase_at=status_page.phase_at,
         step=status_page.step or None,
@@ -72,7 +72,7 @@ def apply_status_page(report: RankReport, status_page: StatusView, await_step: i
         restored_at=status_page.restored_at,
         loaded_at=status_page.loaded_at,
         first_step_at=status_page.first_step_at,
-        new_step_at=report.new_step_at or (min(new) if new else None),
+        new_step_at=report.new_step_at or min(new_step_times, default=None),
         failed_at=status_page.failed_at,
         reports_steps=status_page.reports_steps,
         has_left_trainer=status_page.has_left_trainer,
@@ -91,7 +91,10 @@ def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int
     If the script loaded no step, we wait only for its first.
     """
     loaded = counted.restored if counted.restored_at else None
-    new = (at for step, at in counted.steps if step >= await_step)
+    new_step_at = report.new_step_at
+    if not new_step_at:
+        new_step_times = (at for step, at in counted.steps if step >= await_step)
+        new_step_at = min(new_step_times, default=None) if loaded else counted.first_step_at
     return replace(
         report,
         state=RankState.RUNNING if report.state == RankState.LAUNCHED else report.state,
@@ -104,18 +107,15 @@ def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int
         times=counted.times,
         step_seconds=statistics.median(counted.gaps) if counted.gaps else None,
         first_step_at=counted.first_step_at,
-        new_step_at=report.new_step_at
-        or (min(new, default=None) if loaded else counted.first_step_at),
+        new_step_at=new_step_at,
     )
 
 
 def find_updates(status_page: StatusView, counted: StatusView | None) -> CountedUpdates | None:
     """Return the counted updates, unless a reported step or a restore has followed them."""
-    if (
-        counted is None
-        or counted.step_at is None
-        or counted.step_at < max(status_page.step_at or 0.0, status_page.restored_at or 0.0)
-    ):
+    if counted is None or counted.step_at is None:
+        return None
+    if counted.step_at < max(status_page.step_at or 0.0, status_page.restored_at or 0.0):
         return None
     loaded = counted.restored if counted.restored_at else None
     return CountedUpdates(

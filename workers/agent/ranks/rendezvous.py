@@ -13,8 +13,9 @@ OPEN_TIMEOUT_S = 10.0
 
 
 class RendezvousStores:
-    """``send`` sends an order to the launcher and raises ConnectionError if it is gone.
+    """Opens the stores, and tracks their ports.
 
+    ``send`` sends an order to the launcher and raises ConnectionError if it is gone.
     ``secret`` signs what ranks write to a store.
     """
 
@@ -44,9 +45,9 @@ class RendezvousStores:
         return await asyncio.wait_for(asyncio.shield(self._ports[generation]), OPEN_TIMEOUT_S)
 
     def listens(self, generation: int, port: int) -> None:
-        port_of = self._ports.get(generation)
-        if port_of is not None and not port_of.done():
-            port_of.set_result(port)
+        pending_port = self._ports.get(generation)
+        if pending_port is not None and not pending_port.done():
+            pending_port.set_result(port)
 
     def ended(self, generation: int) -> None:
         """Forget a store that has exited, so that the next ``open`` starts a new one."""

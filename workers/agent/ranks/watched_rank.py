@@ -1,6 +1,4 @@
-"""One rank process as its agent sees it: the report, kept up to date from the status page and the
-exit.
-"""
+"""One rank process as its agent sees it."""
 
 from __future__ import annotations
 
@@ -30,6 +28,7 @@ from workers.agent.ranks.rank_reports import (
 )
 from workers.contract.agent_messages import LaunchOrder, MergedVerdict
 from workers.contract.messages import RankReport, RankState
+from workers.contract.protection import CountedUpdates
 from workers.evidence.liveness import LivenessTracker
 from workers.logs.fatal_lines import FatalLineBuffer
 from workers.system.disks import describe_full_disks
@@ -39,6 +38,8 @@ REPORT_AGE_S = 1.0  # at most, while no coordinator asks for a status
 
 @dataclass
 class WatchedRank:
+    """Keeps a rank's report up to date from its status page and its exit."""
+
     report: RankReport
     order: LaunchOrder
     window: StepTimeWindow
@@ -63,12 +64,9 @@ class WatchedRank:
         They reach the report with the next reading.
         """
         outline = self._read_outline()
-        if (
-            self.status_page is None
-            or outline is None
-            or outline != self._outline
-            or time.monotonic() - self._read_at > REPORT_AGE_S
-        ):
+        may_have_changed = outline is None or outline != self._outline
+        is_due = time.monotonic() - self._read_at > REPORT_AGE_S
+        if self.status_page is None or may_have_changed or is_due:
             self.read_status_page()
             return
         if self._stepping is not None:
@@ -77,16 +75,12 @@ class WatchedRank:
         self._read_verdict()
 
     def _read_outline(self) -> object:
-        """Return a value that changes with all that is urgent; None if only a complete reading can
-        tell.
-        """
+        """Return a value that changes with all that is urgent; None if that takes a full read."""
         report = self.report
         pages = [page for page in (self.status_page, self.counted_page) if page]
-        if (
-            report.failed_at
-            or report.phase is RankPhase.RESTORE
-            or any(page.is_truncated for page in pages)
-        ):
+        if report.failed_at or report.phase is RankPhase.RESTORE:
+            return None
+        if any(page.is_truncated for page in pages):
             return None
         if not report.reports_steps and self.counted_page is None and self._read_counted():
             return None
@@ -94,9 +88,10 @@ class WatchedRank:
             protection = read_rank_file(self._protection_file)
         except OSError:
             protection = None
-        return protection, [
+        outlines = [
             (page.read_outline(), None if page is self._stepping else page.step) for page in pages
         ]
+        return protection, outlines
 
     @cached_property
     def _protection_file(self) -> Path:
@@ -108,23 +103,8 @@ class WatchedRank:
         # First, so that a change during this reading leads to another.
         outline = self._read_outline()
         self._outline = None
-        if any(page and page.is_truncated for page in (self.status_page, self.counted_page)):
-            self.status_page = self.counted_page = None
-            self.problem = self.problem or "its status page was truncated"
-        if self.status_page is None:
-            with contextlib.suppress(OSError, ValueError):
-                self.status_page = StatusPage.open(NodeFiles(self.shm).status_page(report.rank))
-        if self.status_page is None:
-            return
-        try:
-            status_page = self.status_page.read()
-        except ValueError:
-            # The script has overwritten it; a rank without a status page counts as silent.
-            self.problem = self.problem or "a step, a phase or a time is impossible"
-            return
-        self.problem = self.problem or status_page.problem
-        if status_page.generation != report.generation:
-            self.status_page = None
+        status_page = self._read_view()
+        if status_page is None:
             return
         self.is_terminated = status_page.is_terminated
         self._read_verdict()
@@ -137,9 +117,10 @@ class WatchedRank:
             report = report.without_counted_steps()
             self.window = StepTimeWindow()
         shown = apply_status_page(report, status_page, self.order.await_step)
-        shown = apply_counted_steps(shown, counted, self.order.await_step) if counted else shown
-        # A large resize takes minutes.
-        read = status_page.progress if status_page.phase is RankPhase.RESTORE else None
+        if counted:
+            shown = apply_counted_steps(shown, counted, self.order.await_step)
+        # It counts as a sign of life, because a large resize takes minutes.
+        restore_progress = status_page.progress if status_page.phase is RankPhase.RESTORE else None
         self._stage = (
             status_page.generation,
             status_page.phase,
@@ -147,7 +128,7 @@ class WatchedRank:
             status_page.restored_at,
             status_page.reports_steps,
             status_page.failed_at,
-            read,
+            restore_progress,
         )
         stepping = self.counted_page if updates or counted else self.status_page
         self._stepping = stepping if shown.new_step_at else None
@@ -156,29 +137,56 @@ class WatchedRank:
         self.signs.show((updates.step if updates else shown.step, self._stage))
         self.signs.count(status_page.progress, status_page.thread)
         self.window = self.window.moved(shown.times)
-        failed_now = status_page.failed_at is not None and report.failed_at is None
+        self._complete_report(shown, updates, had_failed=report.failed_at is not None)
+
+    def _read_view(self) -> StatusView | None:
+        """Open and read the status page. Return None if this generation has no valid one."""
+        if any(page and page.is_truncated for page in (self.status_page, self.counted_page)):
+            self.status_page = None
+            self.counted_page = None
+            self.problem = self.problem or "its status page was truncated"
+        if self.status_page is None:
+            path = NodeFiles(self.shm).status_page(self.report.rank)
+            with contextlib.suppress(OSError, ValueError):
+                self.status_page = StatusPage.open(path)
+        if self.status_page is None:
+            return None
+        try:
+            view = self.status_page.read()
+        except ValueError:
+            # The script has overwritten it; a rank without a status page counts as silent.
+            self.problem = self.problem or "a step, a phase or a time is impossible"
+            return None
+        self.problem = self.problem or view.problem
+        if view.generation != self.report.generation:
+            self.status_page = None
+            return None
+        return view
+
+    def _complete_report(
+        self, report: RankReport, updates: CountedUpdates | None, had_failed: bool
+    ) -> None:
+        """Store ``report``, together with what the rank's files and its process show."""
         files = NodeFiles(self.shm)
+        protection = _read_optional(self._protection_file, ProtectionReport)
+        first_update = None
+        if updates:
+            first_update = _read_optional(files.first_update(report.rank), FirstUpdate)
+        failed_now = report.failed_at is not None and not had_failed
+        running_pid = report.pid if report.ended_at is None else None
         self.report = replace(
-            shown,
-            protection=_read_optional(self._protection_file, ProtectionReport),
-            first_update=_read_optional(files.first_update(report.rank), FirstUpdate)
-            if updates
-            else None,
+            report,
+            protection=protection,
+            first_update=first_update,
             updates=updates if report.rank == 0 else None,
             recent_times=self.window.recent,
-            error=read_error(files.error(report.rank)) if status_page.failed_at else report.error,
+            error=read_error(files.error(report.rank)) if report.failed_at else report.error,
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
-            os_state=read_process_state(report.pid)
-            if report.pid and report.ended_at is None
-            else None,
+            os_state=read_process_state(running_pid) if running_pid else None,
         )
-        if status_page.failed_at is not None:  # after a GPU error, the process may never exit
-            self.report = replace(
-                self.report,
-                last_words=self.last_words.find_failure_lines(
-                    status_page.failed_at, self.report.step_at
-                ),
-            )
+        if report.failed_at is not None:  # after a GPU error, the process may never exit
+            last_words = self.last_words.find_failure_lines(report.failed_at, report.step_at)
+            self.report = replace(self.report, last_words=last_words)
 
     def link_status_page(self) -> None:
         """Give a removed status page its name back, for code that opens it later.
@@ -195,14 +203,13 @@ class WatchedRank:
                         return
 
     def _read_verdict(self) -> None:
-        """Call it after reading the status page, so that no step is reported before its verdict."""
+        """Read the verdict. Call it after the status page, so no step is reported before it."""
         if self.verdict is not None or self.order.restore.source is Source.NONE:
             return
         verdict = read_verdict(self.shm, self.report.rank, self.report.generation)
         if verdict:
-            self.verdict = MergedVerdict(
-                verdict, self.report.rank, answered=1, compared=int(verdict.step is not None)
-            )
+            compared = 0 if verdict.step is None else 1
+            self.verdict = MergedVerdict(verdict, self.report.rank, answered=1, compared=compared)
 
     def _read_counted(self) -> StatusView | None:
         """Return the steps that were counted in this generation, if any."""
@@ -222,15 +229,14 @@ class WatchedRank:
         ``code`` is negative for a signal; ``tail`` is the rank's last output.
         """
         self.read_status_page()
-        if (
-            code == 0
-            and self.report.error is not None
-            and self.report.error.type == NestedLauncher.__name__
-        ):
+        error = self.report.error
+        if code == 0 and error is not None and error.type == NestedLauncher.__name__:
             code = 1  # a training was refused, and a shell's `wait` hides that
         if code == 0 and self.is_terminated and not self.report.signaled_by_us:
             # As from a node that shuts down; the script has left its loop early.
             code = -signal.SIGTERM
+        disk_full = self.report.disk_full or None
+        may_lack_space = disk_full is None and code > 0 and not self.report.signaled_by_us
         self.report = replace(
             self.report,
             state=RankState.EXITED,
@@ -241,20 +247,13 @@ class WatchedRank:
             tail=tail if code != 0 else tail[-1000:],
             os_state=None,
             oom_killed=self.signs.oom_killed() if code != 0 else None,
-            disk_full=self.report.disk_full
-            or (
-                describe_full_disks(self.folders)
-                if code > 0 and not self.report.signaled_by_us
-                else None
-            ),
+            disk_full=describe_full_disks(self.folders) if may_lack_space else disk_full,
         )
         if code != 0:
-            # A core dump can take minutes.
+            # After a signal, use the time of the last output: a core dump can take minutes.
             failed_at = self.report.failed_at or (at if code > 0 else self.last_words.printed_at)
-            self.report = replace(
-                self.report,
-                last_words=self.last_words.find_failure_lines(failed_at, self.report.step_at),
-            )
+            last_words = self.last_words.find_failure_lines(failed_at, self.report.step_at)
+            self.report = replace(self.report, last_words=last_words)
 
 
 def _read_optional(file: Path, kind: type) -> Any:
