@@ -1,5 +1,4 @@
-"""Takes over the snapshots that a lost attempt left on this node, and records which history the
-node's snapshots belong to.
+"""Takes over the snapshots that a lost attempt left on this node.
 
 The agent does this as the job's Unix user. It trusts the files no more than those of its own ranks:
 they are verified when they are used.
@@ -33,7 +32,10 @@ class _LineageRecord:
 
 
 class SnapshotInheritance:
-    """``lineage``: of the snapshots in ``shm``; None if no rank has restored there."""
+    """Inherits snapshots, and records which history the node's snapshots belong to.
+
+    ``lineage``: of the snapshots in ``shm``; None if no rank has restored there.
+    """
 
     def __init__(self, shm: Path, node_name: str) -> None:
         self._shm = shm
@@ -47,15 +49,7 @@ class SnapshotInheritance:
         """
         if spec.inherits is None or not is_own_folder(self._shm.parent):
             return None
-        owner = self._shm.name.partition("@")[2]
-        folders = filter(is_own_folder, self._shm.parent.glob(f"{spec.job_id}.*@{owner}"))
-        earlier = (folder for folder in folders if _is_before(folder, spec.attempt))
-        found = [(lineage, folder) for folder in earlier if (lineage := self._read_lineage(folder))]
-        # Another agent of this job may be on the same machine, so each takes the folder with its
-        # own ranks first.
-        ranks = spec.ranks_on(int(self._shm.name.partition("@")[0].rpartition(".")[2]))
-        found.sort(key=lambda pair: not _has_snapshots(pair[1], ranks))
-        for lineage, folder in sorted(found, key=lambda pair: pair[0].generation, reverse=True):
+        for lineage, folder in self._list_candidates(spec):
             if end_group(folder.name):  # a process has survived SIGKILL
                 continue
             with contextlib.suppress(OSError):
@@ -65,60 +59,79 @@ class SnapshotInheritance:
                 return lineage
         return None
 
+    def _list_candidates(self, spec: GroupSpec) -> list[tuple[SnapshotLineage, Path]]:
+        """Return this node's folders of earlier attempts with their lineages, newest first."""
+        node_key, _, owner = self._shm.name.partition("@")
+        candidates = []
+        for folder in self._shm.parent.glob(f"{spec.job_id}.*@{owner}"):
+            if is_own_folder(folder) and _is_before(folder, spec.attempt):
+                lineage = self._read_lineage(folder)
+                if lineage:
+                    candidates.append((lineage, folder))
+        # Another agent of this job may be on the same machine, so each takes the folder with its
+        # own ranks first.
+        index = int(node_key.rpartition(".")[2])
+        ranks = spec.ranks_on(index)
+        candidates.sort(key=lambda pair: not _has_snapshots(pair[1], ranks))
+        return sorted(candidates, key=lambda pair: pair[0].generation, reverse=True)
+
     def begin(self, attempt: int, generation: int, restored: int) -> None:
-        """Call it before the ranks restore, once all steps after ``restored`` are gone."""
-        self.record(
-            SnapshotLineage(
-                (attempt, generation), self.lineage.generation if self.lineage else None, restored
-            )
-        )
+        """Record the lineage of a new generation.
+
+        Call it before the ranks restore, once all steps after ``restored`` are gone.
+        """
+        parent = self.lineage.generation if self.lineage else None
+        self.record(SnapshotLineage((attempt, generation), parent, restored))
 
     def drop(self, ranks: Sequence[int], successor: SnapshotLineage | None) -> None:
         """Remove what is not part of the history of ``successor``.
 
         Call it after a survey, while no rank runs.
         """
-        step, files = successor.restored if successor else 0, NodeFiles(self._shm)
+        step = successor.restored if successor else 0
         discard_newer(self._shm, ranks, step)
         drop_newer_copies(self._shm, step)
         drop_parity(self._shm, lambda head: head.step <= step)
+        if step:
+            return
+        files = NodeFiles(self._shm)
         state = (
             files.snapshot("*", "*"),
             files.sketch("*", "*"),
             files.finished_stage("*"),
             files.replica_digests("*"),
         )
-        for pattern in () if step else state:
+        for pattern in state:
             for path in self._shm.glob(pattern.name):
                 remove_own(path)
 
     def record(self, lineage: SnapshotLineage | None) -> None:
-        self.lineage, file = lineage, NodeFiles(self._shm).lineage()
+        self.lineage = lineage
+        file = NodeFiles(self._shm).lineage()
         if lineage is not None:
+            record = _LineageRecord(self._node_name, lineage)
             with contextlib.suppress(OSError):
-                write_atomically(
-                    file, json.dumps(asdict(_LineageRecord(self._node_name, lineage))).encode()
-                )
+                write_atomically(file, json.dumps(asdict(record)).encode())
                 return
         remove_own(file)  # no attempt inherits a folder without it
 
     def _read_lineage(self, folder: Path) -> SnapshotLineage | None:
         try:
-            label: _LineageRecord = read_rank_json(NodeFiles(folder).lineage(), _LineageRecord)
+            record: _LineageRecord = read_rank_json(NodeFiles(folder).lineage(), _LineageRecord)
         except (OSError, ValueError):
             return None
-        return label.lineage if _identify(label.node_name) == _identify(self._node_name) else None
+        return record.lineage if _identify(record.node_name) == _identify(self._node_name) else None
 
 
 def _identify(node_name: str) -> str:
-    """The built-in cluster has its own shared memory, and its node local-1 takes the machine's name
+    """Return the name under which a node recognizes its snapshots.
+
+    The built-in cluster has its own shared memory, and its node local-1 takes the machine's name
     while others can join.
     """
-    return (
-        "local-1"
-        if CLUSTER_MARK in os.environ and not re.fullmatch(r"local-\d+", node_name)
-        else node_name
-    )
+    if CLUSTER_MARK in os.environ and not re.fullmatch(r"local-\d+", node_name):
+        return "local-1"
+    return node_name
 
 
 def _has_snapshots(folder: Path, ranks: Sequence[int]) -> bool:
@@ -126,9 +139,9 @@ def _has_snapshots(folder: Path, ranks: Sequence[int]) -> bool:
 
 
 def _is_before(folder: Path, attempt: int) -> bool:
-    """A late call can create an agent of an attempt that has ended.
+    """Return whether a folder belongs to an earlier attempt.
 
-    It must not touch a later one.
+    A late call can create an agent of an attempt that has ended. It must not touch a later one.
     """
     number = folder.name.split(".")[1]
     return number.isdecimal() and int(number) < attempt
@@ -143,13 +156,14 @@ def _reduce_to_state(folder: Path, lineage: SnapshotLineage) -> None:
         files.parity("*", "*"),
         files.sketch("*", "*"),
         files.finished_stage("*"),
+        files.metrics("*"),
+        files.replica_digests("*"),
+        files.lineage(),
     )
-    patterns = [
-        path.name
-        for path in (*state, files.metrics("*"), files.replica_digests("*"), files.lineage())
-    ]
+    patterns = [path.name for path in state]
     copies = set(filter(is_own_folder, folder.glob(files.copies("*").name)))
-    for path in {path for parent in (folder, *copies) for path in parent.iterdir()} - copies:
+    paths = {path for parent in (folder, *copies) for path in parent.iterdir()}
+    for path in paths - copies:
         if path.is_symlink() or not path.is_file() or not any(map(path.match, patterns)):
             remove_own(path)
     with contextlib.suppress(OSError):  # shared memory is full

@@ -43,7 +43,7 @@ class NodeSnapshots:
         self.reset_for_new_ranks()
 
     def reset_for_new_ranks(self) -> None:
-        """Replace all that depends on the lineup. The node needs a survey to count as stopped."""
+        """Replace all that depends on the active nodes. To count as stopped, we need a survey."""
         context = self._context
         spec = context.spec
         ranks = context.training_ranks
@@ -111,7 +111,7 @@ class NodeSnapshots:
         self.fetch.release_ranks()
 
     def drop_reassigned_state(self) -> None:
-        """Free the copies and the parity of earlier lineups. It blocks, so call it in a thread."""
+        """Free copies and parity from before nodes changed. It blocks, so call it in a thread."""
         context = self._context
         drop_reassigned_copies(context.shm, context.training_ranks, context.spec.world_size)
         self._parity.drop_other_sizes()

@@ -43,7 +43,10 @@ class KeptFolder:
 
 
 class SnapshotParking:
-    """``shm``, ``cache``: the roots of this process's user."""
+    """Copies a node's snapshots between shared memory and disk.
+
+    ``shm``, ``cache``: the roots of this process's user.
+    """
 
     def __init__(self, node_name: str, shm: Path, cache: Path) -> None:
         self._node_name = node_name
@@ -55,23 +58,21 @@ class SnapshotParking:
 
     def list_in_memory(self) -> list[KeptFolder]:
         """Return the folders of all nodes that use this shared memory."""
-        roots = list_user_folders(self._shm) | (
-            {self._shm: os.geteuid()} if is_own_folder(self._shm) else {}
-        )
-        found = []
+        roots = dict(list_user_folders(self._shm))
+        if is_own_folder(self._shm):
+            roots[self._shm] = os.geteuid()
+        folders = []
         for root, uid in roots.items():
             with suppress(OSError), _rights_of(uid):
-                found += [
+                folders += [
                     folder
                     for folder in _list_folders(root, uid)
                     if os.path.lexists(NodeFiles(folder.path).lineage())
                 ]
-        return found
+        return folders
 
     def find_unsaved(self, saved: Collection[str]) -> list[KeptFolder]:
-        """Return this node's folders with snapshots, except those of the groups that have ``saved``
-        their state.
-        """
+        """Return this node's folders with snapshots, except those of the ``saved`` groups."""
         return [
             folder
             for folder in self.list_in_memory()
@@ -88,8 +89,8 @@ class SnapshotParking:
         ``check_time`` is called often, and may raise to give up. Raises OSError.
         """
         make_private(self._cache)
-        fresh = self._parked / str(folder.uid) / INCOMPLETE
-        shutil.rmtree(fresh, ignore_errors=True)
+        incomplete = self._parked / str(folder.uid) / INCOMPLETE
+        shutil.rmtree(incomplete, ignore_errors=True)
         try:
             with _rights_of(folder.uid):
                 names = _list_files(folder.path)
@@ -101,15 +102,16 @@ class SnapshotParking:
                     )
                 with open(descriptor, "rb") as source:
                     self._count_holes(os.fstat(descriptor), folder.uid)
-                    self._write_to_disk(source, fresh / name, check_time)
-            shutil.rmtree(fresh.with_name(folder.path.name), ignore_errors=True)
-            fresh.rename(fresh.with_name(folder.path.name))
+                    self._write_to_disk(source, incomplete / name, check_time)
+            shutil.rmtree(incomplete.with_name(folder.path.name), ignore_errors=True)
+            incomplete.rename(incomplete.with_name(folder.path.name))
         finally:
-            shutil.rmtree(fresh, ignore_errors=True)
+            shutil.rmtree(incomplete, ignore_errors=True)
 
     def _count_holes(self, info: os.stat_result, uid: int) -> None:
-        """Holes cost a job nothing, but their copy takes disk, memory and the time of
-        other jobs.
+        """Raise OSError once a user's sparse files have too many holes.
+
+        Holes cost a job nothing, but their copy takes disk, memory and the time of other jobs.
         """
         self._hole_bytes[uid] += max(0, info.st_size - info.st_blocks * 512)
         if self._hole_bytes[uid] > MAX_HOLE_BYTES:
@@ -121,17 +123,17 @@ class SnapshotParking:
             while chunk := source.read(CHUNK_BYTES):
                 check_time()
                 disk = shutil.disk_usage(path.parent)
-                if (
-                    self._written_bytes + len(chunk) >= CHUNK_BYTES
-                    and disk.free < FREE_SHARE * disk.total
-                ):
+                is_large = self._written_bytes + len(chunk) >= CHUNK_BYTES
+                if is_large and disk.free < FREE_SHARE * disk.total:
                     raise OSError(f"the disk of {self._cache} is nearly full")
                 self._written_bytes += target.write(chunk)
             target.flush()
             os.fsync(target.fileno())
 
     def list_parked(self) -> list[KeptFolder]:
-        users = self._parked.glob("[0-9]*") if is_own_folder(self._cache) else ()
+        if not is_own_folder(self._cache):
+            return []
+        users = self._parked.glob("[0-9]*")
         return [folder for user in users for folder in _list_folders(user, int(user.name))]
 
     def put_back(self, folder: KeptFolder) -> None:
@@ -156,11 +158,12 @@ def _rights_of(uid: int) -> AbstractContextManager[None]:
 
 
 def _list_folders(root: Path, uid: int) -> list[KeptFolder]:
-    return [
-        KeptFolder(path, mark[1], uid)
-        for path in root.iterdir()
-        if (mark := _MARK.fullmatch(path.name)) and not path.is_symlink()
-    ]
+    folders = []
+    for path in root.iterdir():
+        mark = _MARK.fullmatch(path.name)
+        if mark and not path.is_symlink():
+            folders.append(KeptFolder(path, key=mark[1], uid=uid))
+    return folders
 
 
 def _list_files(folder: Path) -> list[Path]:
@@ -178,18 +181,18 @@ def _list_files(folder: Path) -> list[Path]:
     ]
 
 
-def _copy_to_memory(folder: KeptFolder, fresh: Path) -> None:
+def _copy_to_memory(folder: KeptFolder, incomplete: Path) -> None:
     try:
         with _rights_of(folder.uid):
-            shutil.rmtree(fresh, ignore_errors=True)
-            fresh.mkdir(mode=0o700)
+            shutil.rmtree(incomplete, ignore_errors=True)
+            incomplete.mkdir(mode=0o700)
         for name in _list_files(folder.path):
             with (folder.path / name).open("rb") as source, _rights_of(folder.uid):
-                (fresh / name).parent.mkdir(exist_ok=True)
-                with (fresh / name).open("xb") as target:
+                (incomplete / name).parent.mkdir(exist_ok=True)
+                with (incomplete / name).open("xb") as target:
                     shutil.copyfileobj(source, target)
         with _rights_of(folder.uid):
-            fresh.rename(fresh.with_name(folder.path.name))
+            incomplete.rename(incomplete.with_name(folder.path.name))
     finally:
         with _rights_of(folder.uid):
-            shutil.rmtree(fresh, ignore_errors=True)
+            shutil.rmtree(incomplete, ignore_errors=True)

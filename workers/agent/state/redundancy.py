@@ -1,6 +1,4 @@
-"""How a node keeps its ranks' state safe while they train: it runs rounds, feeds a copy holder, and
-knows what a failure would cost.
-"""
+"""How a node keeps its ranks' state safe while they train."""
 
 from __future__ import annotations
 
@@ -30,7 +28,10 @@ RECEIVING_S = 1.0  # with short steps, the inbox lags behind the slots even whil
 
 
 class RedundancyManager:
-    """Other threads may call ``changed``."""
+    """Runs rounds, feeds a copy holder, and knows what a failure would cost.
+
+    Other threads may call ``changed``.
+    """
 
     def __init__(
         self,
@@ -46,7 +47,7 @@ class RedundancyManager:
         self.rounds: RoundRunner | None = None
         self._has_parity = False
         self._restored: int | None = None  # until a newer step is safe
-        self._seat: RoundPosition | None = None  # while a generation runs
+        self._position: RoundPosition | None = None  # while a generation runs
         self._holder: PeerAddress | None = None
         self._lifeline = threading.Event()
         self._sender: CopySender | None = None
@@ -54,7 +55,7 @@ class RedundancyManager:
         self._snapshot_bytes = 0  # of all ranks
 
     def begin(self, order: LaunchOrder, restored: int, parity: ParityWriter) -> None:
-        """Call it before the ranks restore.
+        """Start to protect a generation's state. Call it before the ranks restore.
 
         ``restored``: the step in their slots, or 0. Raises OSError.
         """
@@ -64,7 +65,7 @@ class RedundancyManager:
         self._restored = restored or None
         RoundFiles(self._context.shm).clear()
         stripes = len(order.parity_group)
-        seat = self._seat = RoundPosition(
+        self._position = RoundPosition(
             order.generation,
             restored,
             self._context.training_ranks,
@@ -76,19 +77,22 @@ class RedundancyManager:
         if self._context.spec.processes > 1:
             self.rounds = RoundRunner(
                 self._context.shm,
-                seat,
+                self._position,
                 parity if self._has_parity else None,
                 ranks.finished_step,
                 self._warn,
             )
-        self._copied_step = self._copied_step if self._copied_step <= restored else 0
+        if self._copied_step > restored:
+            self._copied_step = 0
         self._start_sender()
 
     def end(self) -> None:
         if self.rounds is not None:
             self.rounds.end()
         self._end_sender()
-        self.rounds = self._restored = self._seat = None
+        self.rounds = None
+        self._restored = None
+        self._position = None
 
     def send_copies(self, holder: PeerAddress | None, incarnation: str) -> None:
         if holder != self._holder:
@@ -109,14 +113,14 @@ class RedundancyManager:
 
     def _start_sender(self) -> None:
         ranks = self._ranks
-        seat = self._seat
-        if seat and self._holder and len(self._context.spec.nodes) == 1:
+        position = self._position
+        if position and self._holder and len(self._context.spec.nodes) == 1:
             overtaken = partial(
-                asyncio.get_running_loop().call_soon_threadsafe, self._start_own_rounds, seat
+                asyncio.get_running_loop().call_soon_threadsafe, self._start_own_rounds, position
             )
             self._sender = CopySender(
                 self._context.shm,
-                seat,
+                position,
                 self._holder,
                 lambda: self.rounds,
                 ranks.finished_step,
@@ -132,32 +136,32 @@ class RedundancyManager:
     def _find_copied_step(self) -> int:
         return max(self._copied_step, self._sender.step if self._sender else 0)
 
-    def _start_own_rounds(self, seat: RoundPosition) -> None:
-        """A single process needs rounds only if it overwrites its snapshots faster than they are
-        sent.
+    def _start_own_rounds(self, position: RoundPosition) -> None:
+        """Start rounds for a job with a single process.
+
+        It needs them only if it overwrites its snapshots faster than they are sent.
         """
-        if self.rounds is None and seat is self._seat:
+        if self.rounds is None and position is self._position:
             with contextlib.suppress(OSError):
-                seat = replace(seat, restored=self.safe_steps().in_memory or 0)
+                position = replace(position, restored=self.safe_steps().in_memory or 0)
                 self.rounds = RoundRunner(
-                    self._context.shm, seat, None, self._ranks.finished_step, self._warn
+                    self._context.shm, position, None, self._ranks.finished_step, self._warn
                 )
-                self.rounds.begin(BeginRounds(seat.generation))
+                self.rounds.begin(BeginRounds(position.generation))
 
     def has_outgrown_restore(self) -> bool:
         """Return True once, when a step after the restored one is safe.
 
-        Then the snapshots of earlier lineups only fill the memory.
+        Then the snapshots from before a change of nodes only fill the memory.
         """
         if self._restored is None or not self._ranks.all_training:
             return False
         call = self.rounds.call if self.rounds else None
-        safe = (
-            self.safe_steps().in_memory
-            if len(self._context.spec.nodes) == 1
-            else call and call.protected
-        )
-        if (safe or 0) > self._restored:
+        if len(self._context.spec.nodes) == 1:
+            safe_step = self.safe_steps().in_memory or 0
+        else:
+            safe_step = call.protected if call else 0
+        if safe_step > self._restored:
             self._restored = None
         return self._restored is None
 
@@ -172,57 +176,51 @@ class RedundancyManager:
             self._sender.step_s = max(
                 (report.step_seconds or 0.0 for report in reports), default=0.0
             )
-        return (
-            (replace(reports[0], safe=self.safe_steps()), *reports[1:])
-            if self._ranks.living
-            else reports
-        )
+        if not self._ranks.living:
+            return reports
+        return (replace(reports[0], safe=self.safe_steps()), *reports[1:])
 
     def safe_steps(self) -> SafeSteps:
         """Return what this node knows about the steps that a restart would find."""
         ranks = self._ranks
         call = self.rounds.call if self.rounds else None
         finished = ranks.finished_step()
-        held = [
-            {h.step: h.end for *_, h in iter_headers(self._context.shm, [rank]) if h.complete}
-            for rank in self._context.training_ranks
-        ]
+        held = [self._read_snapshot_sizes(rank) for rank in self._context.training_ranks]
         self._snapshot_bytes = sum(max(sizes.values(), default=0) for sizes in held)
-        newest = min((max(steps, default=0) for steps in held), default=None)
         if call is None:
-            return SafeSteps(
-                finished,
-                newest,
-                self._received(max((min(steps, default=0) for steps in held), default=0)),
-            )
+            newest = min((max(steps, default=0) for steps in held), default=None)
+            oldest = max((min(steps, default=0) for steps in held), default=0)
+            return SafeSteps(finished, in_memory=newest, on_peers=self._find_received_step(oldest))
 
-        def if_held(step: int) -> int:  # a newer step may have replaced it since we read the call
-            return (
-                step
-                if all(step in steps for steps in held)
-                or (self.rounds and self.rounds.call != call)
-                else 0
-            )
+        def if_held(step: int) -> int:
+            if all(step in steps for steps in held):
+                return step
+            # A newer step may have replaced it since we read the call.
+            return step if self.rounds and self.rounds.call != call else 0
 
         return SafeSteps(
             finished,
-            if_held(call.verdict.agreed),
-            if_held(call.protected) if self._has_parity else self._find_copied_step(),
+            in_memory=if_held(call.verdict.agreed),
+            on_peers=if_held(call.protected) if self._has_parity else self._find_copied_step(),
         )
 
-    def _received(self, oldest: int) -> int | None:
-        """Return the newest step that the previous node's ranks have all sent here; 0 if it is
-        older than this node's ``oldest``.
+    def _read_snapshot_sizes(self, rank: int) -> dict[int, int]:
+        """Return the bytes of a rank's complete snapshots, by step."""
+        slots = iter_headers(self._context.shm, [rank])
+        return {header.step: header.end for *_, header in slots if header.complete}
+
+    def _find_received_step(self, oldest: int) -> int | None:
+        """Return the newest step that the previous node's ranks have all sent here.
+
+        Return 0 if it is older than this node's ``oldest``.
         """
         spec = self._context.spec
         if len(spec.nodes) < 2:
             return self._find_copied_step()
         senders = spec.ranks_on(spec.neighbor(self._context.index, -1))
         arrivals = [self._inbox.newest(rank, self._ranks.generation) for rank in senders]
-        return min(
-            (
-                step if step >= oldest or time.monotonic() - at < RECEIVING_S else 0
-                for step, at in arrivals
-            ),
-            default=None,
-        )
+        steps = []
+        for step, arrived_at in arrivals:
+            is_current = step >= oldest or time.monotonic() - arrived_at < RECEIVING_S
+            steps.append(step if is_current else 0)
+        return min(steps, default=None)

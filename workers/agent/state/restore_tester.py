@@ -20,6 +20,8 @@ TIMEOUT_S = 300
 
 
 class RestoreTester:
+    """Runs one restore test at a time."""
+
     def __init__(self, shm: Path) -> None:
         self._shm = shm
         self._over: asyncio.Future[None] | None = None  # of the running test
@@ -35,7 +37,8 @@ class RestoreTester:
             return None
         begun = time.monotonic()
         abandoned = threading.Event()
-        over = self._over = asyncio.get_running_loop().create_future()
+        over = asyncio.get_running_loop().create_future()
+        self._over = over
         reading = asyncio.create_task(
             run_in_thread(try_restoring_share, url, self._shm, step, ranks, world_size, abandoned)
         )

@@ -1,8 +1,7 @@
-"""Write this node's share of a checkpoint from pinned snapshots, in a thread, while training
-continues.
+"""Writes this node's share of a checkpoint from pinned snapshots, and reads it back.
 
-Read it back. For a final checkpoint, the node may first fetch snapshots: its own, or those of an
-absent node, whose share it then writes too.
+A thread writes while training continues. For a final checkpoint, the node may first fetch
+snapshots: its own, or those of an absent node, whose share it then writes too.
 
 Only one write at a time has a caller that waits for it. An abandoned write stops at its next piece.
 If storage hangs, it cannot stop, so we allow at most MAX_HANGING of those.
@@ -49,6 +48,10 @@ class ShareWrite:
         self.done = False
         self.work: asyncio.Task[list[NodeShare]] | None = None
 
+    def can_join(self, order: WriteShare) -> bool:
+        """Return whether this write goes on, and differs from ``order`` at most in its repairs."""
+        return replace(self.order, repairs=order.repairs) == order and not self.abandoned.is_set()
+
     def report_progress(self, count: int, total: int) -> None:
         """Called by the writing thread. Raises StateError to stop an abandoned write."""
         if self.abandoned.is_set():
@@ -86,22 +89,19 @@ class ShareWriter:
         Raises StateError, OSError.
         """
         current = self._writing
-        if (
-            current is not None
-            and replace(current.order, repairs=order.repairs) == order
-            and not current.abandoned.is_set()
-        ):
+        if current is not None and current.can_join(order):
             shares = await self._wait_for(current)
             if current.order == order:  # otherwise a node was lost meanwhile
                 return shares
-        self.stuck = [w for w in self.stuck if not w.done]
+        self.stuck = [write for write in self.stuck if not write.done]
         if len(self.stuck) >= MAX_HANGING:
             url = self._spec.storage_url
             raise TimeoutError(
                 f"{len(self.stuck)} earlier writes still wait for {url}; "
                 "KeepStep retries when it responds"
             )
-        writing = self._writing = ShareWrite(order)
+        writing = ShareWrite(order)
+        self._writing = writing
         writing.work = asyncio.create_task(run_in_thread(self._write, writing))
         return await self._wait_for(writing)
 
@@ -170,30 +170,36 @@ class ShareWriter:
         spec = self._spec
         order = writing.order
         repairs = [repair for repair in order.repairs if repair.writer == self._index]
-        nodes = [
-            node
-            for node in dict.fromkeys((self._index, *(repair.node for repair in repairs)))
-            if spec.ranks_on(node)
-        ]
-        checkpoint = (self._shm, spec.storage_url, order.step, spec.attempt, order.generation)
+        candidates = dict.fromkeys((self._index, *(repair.node for repair in repairs)))
+        nodes = [node for node in candidates if spec.ranks_on(node)]
         try:
             self._require_mounted()
             if any(repair.node != self._index for repair in repairs):
-                self._make_room(order.step)
+                self._free_other_steps(order.step)
             self._fetch(writing, [fetch for repair in repairs for fetch in repair.fetches])
-            places = (
-                (spec.positions[node], spec.training_nodes, spec.ranks_on(node)) for node in nodes
-            )
-            shares = [
-                write_share(*checkpoint, *place, writing.report_progress, order.is_base)
-                for place in places
-            ]
+            shares = [self._write_share_of(node, writing) for node in nodes]
             self._require_mounted()  # it may have gone meanwhile
             return shares
         finally:
             writing.done = True
 
-    def _make_room(self, step: int) -> None:
+    def _write_share_of(self, node: int, writing: ShareWrite) -> NodeShare:
+        spec = self._spec
+        order = writing.order
+        return write_share(
+            self._shm,
+            spec.storage_url,
+            order.step,
+            spec.attempt,
+            order.generation,
+            spec.positions[node],
+            spec.training_nodes,
+            spec.ranks_on(node),
+            writing.report_progress,
+            order.is_base,
+        )
+
+    def _free_other_steps(self, step: int) -> None:
         """Free this node's other steps, so that an absent node's snapshots fit.
 
         No rank will use them again.
@@ -211,14 +217,15 @@ class ShareWriter:
             self._shm,
             lambda count: writing.report_progress(0, writing.progress.total_bytes + count),
         )
-        wanted = (
+        requests = (
             build_fetch_request(
                 self._shm, self._index, writing.order.step, self._spec.world_size, fetch
             )
             for fetch in fetches
         )
         try:
-            for call in [start_thread(fetcher.slot, each) for each in wanted]:
+            calls = [start_thread(fetcher.slot, request) for request in requests]
+            for call in calls:
                 call.result()
         finally:
             fetcher.cancel()

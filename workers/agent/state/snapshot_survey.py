@@ -34,7 +34,10 @@ SMALL = 16 << 20  # bytes of a snapshot that takes no longer to verify than an o
 
 @dataclass
 class SnapshotSurvey:
-    """``generation``: the newest one that has certainly ended, and whose snapshots were listed."""
+    """Lists the snapshots, copies, parity and sketches that a node holds.
+
+    ``generation``: the newest one that has certainly ended, and whose snapshots were listed.
+    """
 
     shm: Path
     ranks: Sequence[int]  # of this node
@@ -51,7 +54,7 @@ class SnapshotSurvey:
         self.samples = ReplicaSamples(self.shm, ())
 
     def _list_ranks(self) -> list[int]:
-        """Return the node's ranks, and those that it may have had in another lineup."""
+        """Return the node's ranks, and those that it may have had before nodes changed."""
         return sorted({*self.ranks, *(copy.rank for copy in self.copies if copy.whole)})
 
     def read_replicas(self) -> RankDigests:
@@ -81,16 +84,16 @@ class SnapshotSurvey:
             self.pinned = {}
             self.generation = generation
             return
-        found = await asyncio.to_thread(self._sort, received)
-        for holding in found:
-            if holding.pinned and holding.step != saving:
-                unpin_snapshots(self.shm, self.ranks, holding.step)
-        self.pinned, self.held, self.copies, self.parity = (
-            {},
-            tuple(found),
-            list_copies(self.shm),
-            list_held_parity(self.shm),
-        )
+        snapshots = await asyncio.to_thread(self._sort, received)
+        for snapshot in snapshots:
+            if snapshot.pinned and snapshot.step != saving:
+                unpin_snapshots(self.shm, self.ranks, snapshot.step)
+        copies = list_copies(self.shm)
+        parity = list_held_parity(self.shm)
+        self.pinned = {}
+        self.held = tuple(snapshots)
+        self.copies = copies
+        self.parity = parity
         self.sketches = list_sketches(self.shm, self._list_ranks())
         self.samples = ReplicaSamples(self.shm, self._list_ranks())
         self.generation = generation
@@ -104,15 +107,12 @@ class SnapshotSurvey:
 
     def damaged(self) -> list[tuple[int, EventReason, str]]:
         """Return (rank, reason, sentence) for each damaged snapshot."""
-        bad = (held for held in self.held if held.problem)
-        return [
-            (
-                held.rank,
-                EventReason.STATE_UNUSABLE,
-                f"the snapshot of step {held.step} is damaged: {held.problem}",
-            )
-            for held in bad
-        ]
+        notes = []
+        for snapshot in self.held:
+            if snapshot.problem:
+                text = f"the snapshot of step {snapshot.step} is damaged: {snapshot.problem}"
+                notes.append((snapshot.rank, EventReason.STATE_UNUSABLE, text))
+        return notes
 
     def clear(self) -> None:
         """Forget everything, because ranks are about to overwrite it."""

@@ -26,7 +26,10 @@ SKETCHES_S = 10.0  # then the ranks start without them
 
 
 class CheckpointStager:
-    """``answers``: checkpoint URL -> why it cannot be restored here, None if it is ready."""
+    """Loads checkpoints for a node's ranks, and frees them after the restore.
+
+    ``answers``: checkpoint URL -> why it cannot be restored here, None if it is ready.
+    """
 
     def __init__(
         self, shm: Path, ranks: Sequence[int], world_size: int, limit_s: float, probe: StorageProbe
@@ -52,15 +55,12 @@ class CheckpointStager:
         self._in_progress.add(url)
         arguments = (url, self._shm, staged_name(url), self._ranks, self._world_size)
         try:
-            # It was given up, and takes memory.
+            # A base checkpoint that is still staged was given up, and takes memory.
             await self._free([other for other in self.answers if parse_base_name(other)])
             await self._deliver_sketches(url)
             problem = await run_in_thread(stage_checkpoint, *arguments, limit_s=self._limit_s)
-            if (
-                problem is not None
-                and problem.why is RestoreRejection.DAMAGED
-                and not await self._probe.passes()
-            ):
+            seems_damaged = problem is not None and problem.why is RestoreRejection.DAMAGED
+            if seems_damaged and not await self._probe.passes():
                 problem = CheckpointProblem(RestoreRejection.UNREADABLE, str(self._probe.problem))
             self.answers[url] = problem
         except TimeoutError as error:

@@ -1,5 +1,4 @@
-"""Get the state of a generation ready while its ranks start: verify the chosen step, and fetch what
-is missing or damaged.
+"""Gets the state of a generation ready while its ranks start.
 
 Ranks wait for the file ``restore-pending`` to go before they read their state. It goes only when
 every node is done. Until then no rank takes a snapshot, so nothing that another node fetches is
@@ -34,7 +33,10 @@ AT_ONCE = 16  # snapshots, each with a thread
 
 
 class StateFetch:
-    """``status``: None unless ranks wait. ``changed`` is called when a fetch has ended."""
+    """Verifies the chosen step, and fetches what is missing or damaged.
+
+    ``status``: None unless ranks wait. ``changed`` is called when a fetch has ended.
+    """
 
     def __init__(self, shm: Path, index: int, spec: GroupSpec, changed: Callable[[], None]) -> None:
         self._shm = shm
@@ -69,34 +71,30 @@ class StateFetch:
         self._fetcher.cancel()
         if self._task is not None:
             self._task.cancel()
-        self._task = self._fetches = None
+        self._task = None
+        self._fetches = None
 
     async def _fetch(
         self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetches: Sequence[FetchPlan]
     ) -> None:
-        places = asyncio.Semaphore(AT_ONCE)
+        threads = asyncio.Semaphore(AT_ONCE)
 
-        async def do(work: Callable[[], bool]) -> bool:
-            async with places:
-                return await run_in_thread(work)
+        async def complete(fetch: FetchPlan) -> bool:
+            async with threads:
+                return await run_in_thread(partial(self._complete, fetcher, restore, fetch))
 
         try:
             from_peers = False
             for is_newest in (True, False):  # memory may suffice only for one step
-                works = [
-                    partial(self._complete, fetcher, restore, fetch)
-                    for fetch in fetches
-                    if fetch.is_newest == is_newest
-                ]
-                from_peers |= any(await asyncio.gather(*map(do, works)))
+                calls = [complete(fetch) for fetch in fetches if fetch.is_newest == is_newest]
+                if any(await asyncio.gather(*calls)):
+                    from_peers = True
             self.status = FetchStatus(done=True, from_peers=from_peers)
         except Exception as error:
             fetcher.cancel()
-            self.status = FetchStatus(
-                problem=str(error)
-                if isinstance(error, StateError | OSError)
-                else f"{type(error).__name__}: {error}"
-            )
+            is_explained = isinstance(error, StateError | OSError)
+            problem = str(error) if is_explained else f"{type(error).__name__}: {error}"
+            self.status = FetchStatus(problem=problem)
         self._changed()
 
     def _complete(self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetch: FetchPlan) -> bool:
@@ -106,27 +104,16 @@ class StateFetch:
         """
         step = restore.reached_step if fetch.is_newest else restore.step
         if restore.world_size is not None:
-            return fetcher.copy(
-                build_fetch_request(
-                    self._shm,
-                    self._index,
-                    step,
-                    restore.world_size,
-                    fetch,
-                    whole=bool(fetch.shared),
-                )
+            request = build_fetch_request(
+                self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)
             )
-        needed = fetcher.slot(
-            build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch),
-            is_older=step < restore.reached_step,
-        )
-        if needed and restore.held_step is not None and not fetch.is_newest:
-            fetch_sketch(
-                self._shm,
-                ReadSketch(fetch.rank, step),
-                [source.port for source in fetch.own if isinstance(source, SnapshotHolder)],
-            )
-        return needed
+            return fetcher.copy(request)
+        request = build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch)
+        needed_source = fetcher.slot(request, is_older=step < restore.reached_step)
+        if needed_source and restore.held_step is not None and not fetch.is_newest:
+            ports = [source.port for source in fetch.own if isinstance(source, SnapshotHolder)]
+            fetch_sketch(self._shm, ReadSketch(fetch.rank, step), ports)
+        return needed_source
 
 
 def build_fetch_request(
