@@ -143,8 +143,9 @@ class Agent:
         return FollowResponse(self.status(), previous_term, kept.state, kept.stamp)
 
     async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
-        """Return at the next change after ``version`` that no order's answer reports, or after
-        ``heartbeat_s``.
+        """Return the status at the next change after ``version``, or after ``heartbeat_s``.
+
+        Changes that an order's answer reports do not count.
         """
         self.leader.accept(term)
         await self._changes.wait_for_change(version, heartbeat_s)
@@ -325,28 +326,21 @@ class Agent:
     async def read_array_digests(self, order: ReadArrayDigests) -> dict[int, ArrayDigests]:
         ranks = set(order.ranks) & set(self.context.training_ranks)
         sampled = self.snapshots.survey.samples.arrays
-        found = {
-            rank: read_array_digests(self.context.shm, rank, order.step)
-            or sampled.get((rank, order.step), {})
-            for rank in ranks
-        }
-        return {
-            rank: {self.context.mask.text(path): value for path, value in arrays.items()}
-            for rank, arrays in found.items()
-        }
+        by_rank = {}
+        for rank in ranks:
+            arrays = read_array_digests(self.context.shm, rank, order.step)
+            if not arrays:
+                arrays = sampled.get((rank, order.step), {})
+            by_rank[rank] = {self.context.mask.text(path): value for path, value in arrays.items()}
+        return by_rank
 
     @_handles(InjectFault)
     async def drill(self, order: InjectFault) -> tuple[str, AgentStatus]:
         if order.fault == "agent":
             self.ranks.mark_agent_drill(order.fault)
             asyncio.get_running_loop().call_later(0.05, os.kill, os.getpid(), signal.SIGKILL)
-            return (
-                (
-                    f"the agent of node {self.context.index} (process {os.getpid()}) kills itself "
-                    "with SIGKILL"
-                ),
-                self.status(),
-            )
+            agent = f"the agent of node {self.context.index} (process {os.getpid()})"
+            return f"{agent} kills itself with SIGKILL", self.status()
         return self.ranks.drill(order.fault, order.rank), self.status()
 
     @_handles(TakeProfile)
@@ -356,8 +350,8 @@ class Agent:
 
     @_handles(ShowStacks)
     async def show_stacks(self, order: ShowStacks) -> dict[int, str]:
-        found = await run_in_thread(describe_ranks, self.ranks.pids())
-        return {rank: self.context.mask.text(text) for rank, text in found.items()}
+        stacks = await run_in_thread(describe_ranks, self.ranks.pids())
+        return {rank: self.context.mask.text(text) for rank, text in stacks.items()}
 
     @_handles(OpenExec)
     async def open_exec(self, order: OpenExec) -> str:

@@ -26,17 +26,15 @@ class _AddressCache:
         self._asking = threading.Lock()
 
     def since(self, at: float) -> dict[str, str]:
+        """Return the addresses by node id, from a listing that is no older than ``at``."""
         with self._asking:
-            if self.newest[0] < at:
-                self.newest = (
-                    time.monotonic(),
-                    {
-                        node["NodeID"]: node["NodeManagerAddress"]
-                        for node in ray.nodes()
-                        if node["Alive"]
-                    },
-                )
-            return self.newest[1]
+            asked_at, addresses = self.newest
+            if asked_at < at:
+                asked_at = time.monotonic()
+                living = (node for node in ray.nodes() if node["Alive"])
+                addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in living}
+                self.newest = (asked_at, addresses)
+            return addresses
 
 
 _listing = _AddressCache()

@@ -1,5 +1,4 @@
-"""Keep the coordinator's state for its successor: in the agent's memory, and in a file in case
-coordinator and agent die together.
+"""Keeps the coordinator's state for its successor.
 
 The newest state wins, in whatever order calls arrive. The file is written atomically; an unreadable
 one is ignored. An isolated job can write to it, and a forged state could lead a coordinator to the
@@ -21,8 +20,10 @@ from workers.policy.model.saved_group import SavedGroup, StateStamp
 
 @dataclass(frozen=True)
 class CoordinatorBackup:
-    """``stamp``: of the newest state that this node has heard of; ``nodes``: the lineup that its
-    agent has adopted.
+    """What a node keeps for the next coordinator, and for its own next agent.
+
+    ``stamp``: of the newest state that this node has heard of.
+    ``nodes``: the active nodes that its agent has adopted.
     """
 
     state: SavedGroup | None = None
@@ -41,10 +42,13 @@ _KEPT = TypeAdapter(CoordinatorBackup)
 
 
 class StateKeeper:
+    """Holds the state in memory, and in a file in case coordinator and agent die together."""
+
     def __init__(self, shm: Path, key: bytes = b"") -> None:
         self._key = key
         self._file = NodeFiles(shm).coordinator_state()
-        self.kept = self._written = self._read()
+        self.kept = self._read()
+        self._written = self.kept
 
     def update(self, state: SavedGroup | StateStamp) -> None:
         self.kept = self.kept.after(state)
@@ -66,17 +70,19 @@ class StateKeeper:
 
         Raises OSError, and does not try again with the same state.
         """
-        kept = self._written = self.kept
-        write_atomically(self._file, self._signature(data := _KEPT.dump_json(kept)) + data)
+        kept = self.kept
+        self._written = kept
+        data = _KEPT.dump_json(kept)
+        write_atomically(self._file, self._signature(data) + data)
 
     def _read(self) -> CoordinatorBackup:
         try:
-            signed, size = self._file.read_bytes(), len(self._signature(b""))
-            return (
-                _KEPT.validate_json(signed[size:])
-                if hmac.compare_digest(signed[:size], self._signature(signed[size:]))
-                else CoordinatorBackup()
-            )
+            signed = self._file.read_bytes()
+            signature_size = len(self._signature(b""))
+            data = signed[signature_size:]
+            if not hmac.compare_digest(signed[:signature_size], self._signature(data)):
+                return CoordinatorBackup()
+            return _KEPT.validate_json(data)
         except (OSError, ValidationError):
             return CoordinatorBackup()
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import os
 import time
 import uuid
@@ -53,13 +52,13 @@ FULL_PERCENT = 92.0  # Ray's memory monitor kills processes from 95 on
 # Times the job's memory, as the limit with a Unix user: two steps, and a margin.
 MEMORY_FACTOR = 2.5
 MEMORY_POLL_S = 1.0
-# In place of a lineup's hash, so that the coordinator sends ``AdoptActiveNodes`` before it counts
-# on the copies.
+# In place of the active nodes' hash, so that the coordinator sends ``AdoptActiveNodes`` before it
+# counts on the copies.
 UNSORTED = 0
 
 
 class CopyHolder:
-    """The arguments and the calls of the coordinator are those of an ``Agent``."""
+    """The Ray actor that holds copies. Its arguments and calls are those of an ``Agent``."""
 
     def __init__(self, spec: GroupSpec, place: NodePlace, address: str, owner: str) -> None:
         check_schema(spec)
@@ -71,19 +70,19 @@ class CopyHolder:
         self._mark = node_mark(spec.key, place.index, owner)
         resources = replace(spec.resources, memory_gb=MEMORY_FACTOR * spec.resources.memory_gb)
         isolation = isolate_process(replace(spec, resources=resources), self._mark)
-        self._count_room = partial(free_bytes, skip_own_cgroup=bool(isolation.cgroups))
+        self._count_free_bytes = partial(free_bytes, skip_own_cgroup=bool(isolation.cgroups))
         self._problem = isolation.problem
         self.shm = user_folder(SHM) / self._mark
         self.keeper = StateKeeper(self.shm, isolation.key)
         self._change = asyncio.Event()
         self._order = asyncio.Lock()
         self._adoption: AdoptActiveNodes | None = None
-        self._survey = SnapshotSurvey(self.shm, (), spec.world_size, -1)
+        self._survey = SnapshotSurvey(self.shm, ranks=(), world_size=spec.world_size, generation=-1)
         self._shares = self._make_share_writer()
-        changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
+        changed = partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
         self.store = CopyStore(
             self.shm,
-            functools.partial(make_folders, self._mark),
+            partial(make_folders, self._mark),
             changed,
             spec.resources.memory_gb * 2**30,
         )
@@ -175,37 +174,32 @@ class CopyHolder:
         self._change.set()
 
     def _make_share_writer(self) -> ShareWriter:
-        return ShareWriter(
-            self.spec,
-            self.index,
-            self.shm,
-            functools.partial(require_mounted, self.spec.storage_url, True),
-        )
+        check_mount = partial(require_mounted, self.spec.storage_url, is_claimed=True)
+        return ShareWriter(self.spec, self.index, self.shm, check_mount)
 
     async def _seal(self) -> None:
         if self._adoption is None:
             await asyncio.to_thread(self.store.seal)
-            await self._survey.take(-1, None, ())
+            await self._survey.take(generation=-1, saving=None, received=())
 
     async def _adopt(self, order: AdoptActiveNodes) -> AgentStatus:
         async with self._order:
             await self._seal()
-            self._adoption = max(self._adoption or order, order, key=lambda one: one.stamp)
+            if self._adoption is None or order.stamp > self._adoption.stamp:
+                self._adoption = order
             if self._adoption.lineup != self.spec.active_indexes:
-                known = {
-                    place.index: place for place in (*self.spec.nodes, *self._adoption.newcomers)
-                }
-                self.spec = replace(
-                    self.spec, nodes=tuple(known[index] for index in self._adoption.lineup)
-                )
+                places = (*self.spec.nodes, *self._adoption.newcomers)
+                by_index = {place.index: place for place in places}
+                nodes = tuple(by_index[index] for index in self._adoption.lineup)
+                self.spec = replace(self.spec, nodes=nodes)
                 self._shares = self._make_share_writer()
             self._changed()
         return self.status()
 
     async def _write_share(self, order: WriteShare) -> list[NodeShare]:
-        """Checkpoints are written from slots.
+        """Write the copies as a checkpoint.
 
-        Links give the copies those names without taking memory.
+        The writer reads slots. Links give the copies those names without taking memory.
         """
         for rank in range(self.spec.world_size):
             with contextlib.suppress(OSError):  # then the writer fetches the snapshot
@@ -213,19 +207,20 @@ class CopyHolder:
         return await self._shares.write(order)
 
     async def _watch_memory(self) -> None:
-        # (a full tmpfs sends no event).
-        while (percent := fullest_percent(self.shm)) < FULL_PERCENT:  # noqa: ASYNC110
+        """Give up the copies once memory is short. We poll, because a full tmpfs sends no event."""
+        percent = fullest_percent(self.shm)
+        while percent < FULL_PERCENT:
             await asyncio.sleep(MEMORY_POLL_S)
+            percent = fullest_percent(self.shm)
         await asyncio.to_thread(
             self.store.give_way, f"its memory or its shared memory is {percent:.0f} % full"
         )
 
     async def _serve_jobs(self) -> None:
-        """See ``keepstep.snapshot.writing.memory_reclaim``."""
+        """Answer jobs that need our memory. See ``keepstep.snapshot.writing.memory_reclaim``."""
         try:
-            with contextlib.closing(
-                await asyncio.start_unix_server(self._answer_job, sock=listen_for_jobs())
-            ):
+            server = await asyncio.start_unix_server(self._answer_job, sock=listen_for_jobs())
+            with contextlib.closing(server):
                 await self._closed.wait()
         except OSError as error:
             self._problem = self._problem or f"it could not give way to jobs: {error}"
@@ -234,10 +229,9 @@ class CopyHolder:
     async def _answer_job(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
             async with asyncio.timeout(2 * WAIT_S):
-                (wanted,) = REQUEST.unpack(await reader.readexactly(REQUEST.size))
-                # The job has hit a limit of its own.
-                if wanted <= self._count_room(self.shm.parent):
-                    return
+                (wanted_bytes,) = REQUEST.unpack(await reader.readexactly(REQUEST.size))
+                if wanted_bytes <= self._count_free_bytes(self.shm.parent):
+                    return  # the job has hit a limit of its own
                 if self.store.shortage is None:
                     await asyncio.to_thread(self.store.give_way, "a job needs its memory")
                 await self._closed.wait()

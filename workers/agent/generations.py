@@ -114,7 +114,7 @@ class GenerationController:
                 await self._snapshots.take_survey(self._ranks.generation)
 
     async def adopt_active_nodes(self, order: AdoptActiveNodes) -> None:
-        """Take this node's place in the newest lineup that any order has named."""
+        """Take this node's place among the active nodes of the newest order."""
         context = self._context
         if order.stamp > self._adoption.stamp:
             self._adoption = order
@@ -269,7 +269,7 @@ class GenerationController:
                 self._ranks.restart(order.rank, order.restarts)
 
     async def free_old_copies(self) -> None:
-        """Remove the snapshots of earlier lineups, once a newer step is safe."""
+        """Remove the snapshots from before a change of nodes, once a newer step is safe."""
         if self._snapshots.redundancy.has_outgrown_restore():
             async with self._lock:  # a stop must not list what is being removed
                 if self._ranks.living:

@@ -1,5 +1,6 @@
-"""The first thing that the agent and the coordinator of an isolated job do: use root's rights once,
-then give them up.
+"""Uses root's rights once, then gives them up.
+
+This is the first thing that the agent and the coordinator of an isolated job do.
 """
 
 from __future__ import annotations
@@ -45,10 +46,11 @@ REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)
 
 @dataclass(frozen=True)
 class IsolationResult:
-    """``problem``: why the job must not run here.
+    """The result of becoming a job's Unix user.
 
-    ``warning``: what is not enforced. ``key``: signs files that the job must not forge.
-
+    ``problem``: why the job must not run here.
+    ``warning``: what is not enforced.
+    ``key``: signs files that the job must not forge.
     ``is_transient``: the problem may be an outage or a fault of this node, so the job deserves
     another attempt.
     """
@@ -102,7 +104,7 @@ def _keep_user(mark: str | None) -> IsolationResult:
 
 
 def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> IsolationResult:
-    """Raises CannotSwitch, OSError."""
+    """Prepare the user's folders and limits, then switch. Raises UserSwitchError, OSError."""
     has_tls = _switch_to_client_certificate()  # first, because a refused process gives up root too
     if user.refusal is not None:
         raise UserSwitchError(user.refusal)
@@ -147,7 +149,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     _check_rights(roots_cache, Path(spec.storage_url) if user.gets_folder else None)
     if mark and home:
         make_private(home)
-    return IsolationResult(None, warning, key, cgroups)
+    return IsolationResult(warning=warning, key=key, cgroups=cgroups)
 
 
 def _switch_to_client_certificate() -> bool:
@@ -166,7 +168,7 @@ def _switch_to_client_certificate() -> bool:
 
 def _hold_folder(folder: Path, account: pwd.struct_passwd) -> None:
     """Where all users can write, make the folder the user's, whoever came first. Raises OSError."""
-    if not (folder.parent.is_dir() and folder.parent.stat().st_mode & 0o002):
+    if not (folder.parent.is_dir() and folder.parent.stat().st_mode & stat.S_IWOTH):
         return
     claim_folder(folder, account.pw_uid, account.pw_gid)
     held = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)  # until this process ends
@@ -192,7 +194,7 @@ def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_pass
 
 
 def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
-    """After the switch, raise CannotSwitch if the user has too few rights or too many.
+    """After the switch, raise UserSwitchError if the user has too few rights or too many.
 
     Raises OSError in an outage.
     """
@@ -212,15 +214,15 @@ def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
 
 
 def _forbid_replacing_in(folder: Path) -> None:
-    """Raise CannotSwitch if the user could replace what others keep in ``folder``.
+    """Raise UserSwitchError if the user could replace what others keep in ``folder``.
 
     Root and other projects run code from there.
     """
     for place in filter(os.path.exists, _list_folders_on_path(folder)):
         info = place.stat()
-        if info.st_uid == os.getuid() or (
-            os.access(place, os.W_OK) and not info.st_mode & stat.S_ISVTX
-        ):
+        is_owner = info.st_uid == os.getuid()
+        is_sticky = info.st_mode & stat.S_ISVTX
+        if is_owner or (os.access(place, os.W_OK) and not is_sticky):
             remedy = (
                 "ask an admin to make root its owner, and to run `chmod go-w` on it. "
                 "For a shared folder, `chmod +t` is enough"
@@ -237,7 +239,7 @@ def _list_folders_on_path(folder: Path) -> list[Path]:
 
 
 def _require_access(folder: Path, remedy: str) -> None:
-    """Raises CannotSwitch, and OSError in an outage."""
+    """Raise UserSwitchError if the user cannot read ``folder``, and OSError in an outage."""
     try:
         os.close(os.open(f"{folder}/.", os.O_RDONLY))
     except PermissionError:
@@ -247,7 +249,7 @@ def _require_access(folder: Path, remedy: str) -> None:
 def _beside_cache(suffix: str) -> Path:
     """Return a place beside root's cache, or beside its default if other users cannot get there."""
     root = cache.cache_root()
-    if not all(above.is_dir() and above.stat().st_mode & 0o001 for above in root.parents):
+    if not all(above.is_dir() and above.stat().st_mode & stat.S_IXOTH for above in root.parents):
         root = cache.default_cache_root()
     return Path(f"{root}{suffix}")
 
@@ -257,10 +259,10 @@ def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: 
 
     Create its folders where it cannot, or where another user could come first.
     """
-    own_cache = _beside_cache(f".{account.pw_uid}")
-    os.environ[cache.ROOT] = str(own_cache)
-    for folder in filter(None, (own_cache, home)):
-        if not folder.parent.stat().st_mode & 0o002:
+    user_cache = _beside_cache(f".{account.pw_uid}")
+    os.environ[cache.ROOT] = str(user_cache)
+    for folder in filter(None, (user_cache, home)):
+        if not folder.parent.stat().st_mode & stat.S_IWOTH:
             hand_over_folder(folder, account)
     roots = [SHM, TMP]
     if local_path(spec.storage_url) is None:
@@ -270,4 +272,4 @@ def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: 
     for root in roots:
         _hold_folder(folder_of_user(root, account.pw_uid), account)
     with contextlib.suppress(OSError):  # most jobs can do without, and the others report it
-        claim_folder(own_cache, account.pw_uid, account.pw_gid)
+        claim_folder(user_cache, account.pw_uid, account.pw_gid)

@@ -63,24 +63,22 @@ class LeaderTracker:
         """Return once there is no leader, or our raylet has ended."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            if (
-                _has_ended(self._raylet)
-                or time.monotonic() - self._last_contact_awake > LEADERLESS_S
-                or await self._is_cut_off()
-            ):
+            if _has_ended(self._raylet):
+                return
+            leaderless_s = time.monotonic() - self._last_contact_awake
+            if leaderless_s > LEADERLESS_S or await self._is_cut_off():
                 return
 
     @property
     def _silent_s(self) -> float:
-        """Seconds since the last contact, including time suspended: others may have moved on
-        meanwhile, so we ask Ray after waking up.
+        """Seconds since the last contact, including time suspended.
+
+        Others may have moved on meanwhile, so we ask Ray after waking up.
         """
         return seconds_since_boot() - self._last_contact
 
     async def _is_cut_off(self) -> bool:
-        """Return whether the leader is silent and Ray reports this node as gone, or does not
-        answer.
-        """
+        """Return whether the leader is silent, and Ray does not confirm that this node is alive."""
         # Imported late, because it imports Ray.
         from workers.agent.address import NodeGone, find_node_address
 

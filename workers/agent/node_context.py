@@ -32,7 +32,7 @@ class NodeContext:
         home: Path,
         notify_change: Callable[[], None],
     ) -> None:
-        self.spec = spec  # with the current lineup
+        self.spec = spec  # with the nodes that are active now
         self.index = index
         self.mark = mark  # see ``node_mark``
         self.shm = shm
@@ -47,7 +47,7 @@ class NodeContext:
 
     @property
     def training_ranks(self) -> tuple[int, ...]:
-        """The training ranks of this node in the current lineup."""
+        """The training ranks that this node has now."""
         return self.spec.ranks_on(self.index)
 
     @property

@@ -25,8 +25,9 @@ PROBE_BYTES = 8192  # too many for an inode to hold
 
 
 class StorageProbe:
-    """``problem``: why the newest try of ``test`` has failed.
+    """Tries one use of storage until it works.
 
+    ``problem``: why the newest try of ``test`` has failed.
     ``is_awaited``: the verdict on a rank depends on the running try.
     """
 
@@ -41,7 +42,8 @@ class StorageProbe:
 
     def start(self, *, for_verdict: bool = False) -> asyncio.Task[None]:
         """Return the task, which ends when a try passes."""
-        self.is_awaited |= for_verdict and self.problem is None
+        if for_verdict and self.problem is None:
+            self.is_awaited = True
         if self._task is None or self._task.done():
             self._answered.clear()
             self._task = asyncio.create_task(self._repeat())
@@ -87,7 +89,9 @@ class StorageProbe:
 
 
 class StorageMonitor:
-    """``expects_owner``: the job has claimed its folder, so one without an owner record is not the
+    """Probes whether this node can read and write the job's folder.
+
+    ``expects_owner``: the job has claimed its folder, so one without an owner record is not the
     real one.
     """
 
@@ -96,10 +100,8 @@ class StorageMonitor:
         self._name = f".probe-{index}"
         self.expects_owner = spec.owns_folder
         self.is_local = local_path(spec.storage_url) is not None  # then ranks run inside it
-        self.reading, self.writing = (
-            StorageProbe(self.require_mounted, changed),
-            StorageProbe(self._write, changed),
-        )
+        self.reading = StorageProbe(self.require_mounted, changed)
+        self.writing = StorageProbe(self._write, changed)
 
     @property
     def status(self) -> StorageStatus:
@@ -123,7 +125,8 @@ class StorageMonitor:
     def _write(self) -> None:
         self.require_mounted()
         path = local_path(self._url)
-        if path is not None and (usage := describe_full_disks([str(path)])):
+        usage = describe_full_disks([str(path)]) if path is not None else None
+        if usage:
             raise StorageFull(f"the disk is full: {usage}")
         if self.expects_owner:  # else there may be no folder yet
             folder = open_folder(self._url)

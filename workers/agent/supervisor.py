@@ -134,7 +134,7 @@ class AgentSupervisor:
         await self._parts.folders.finish_repair(cleaned)
 
     async def _watch_ports(self) -> None:
-        """Report strangers at the servers of TensorFlow and JAX.
+        """Report untrusted peers at the servers of TensorFlow and JAX.
 
         These open their ports themselves, so no gate can stand before them.
         """

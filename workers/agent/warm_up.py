@@ -1,6 +1,6 @@
-"""Gets a free node ready to take over a job: it builds the runtime and starts a launcher, as an
-agent would, but no rank.
+"""Gets a free node ready to take over a job.
 
+It builds the runtime and starts a launcher, as an agent would, but no rank.
 Only the node's cache and its warm launchers stay. A temporary folder stands in for the job's own,
 which is only read.
 """
@@ -41,7 +41,7 @@ PROBLEM_CHARACTERS = 500
 
 
 class NodeWarmUp:
-    """The Ray actor.
+    """The Ray actor that warms up one node.
 
     It serves one call, because it may give up root. The end of its process removes all that it has
     started.
@@ -55,9 +55,8 @@ class NodeWarmUp:
         try:
             asyncio.run(_warm_up(spec, secrets, node_mark(spec.key, 0, owner)))
         except Exception as error:  # storage libraries raise many types
-            return SecretMask(secrets.values.values()).text(f"{type(error).__name__}: {error}")[
-                :PROBLEM_CHARACTERS
-            ]
+            mask = SecretMask(secrets.values.values())
+            return mask.text(f"{type(error).__name__}: {error}")[:PROBLEM_CHARACTERS]
         return None
 
 
@@ -106,17 +105,13 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
 
 
 def _show_first_gpus(count: int) -> None:
-    """List the GPUs that an agent would get on a free node, because imports may read that
-    variable.
-    """
-    if count:
-        name = (detect_vendor() or NVIDIA).visible
-        of_node = (
-            os.environ[name].split(",")
-            if os.environ.get(name)
-            else [str(number) for number in range(count)]
-        )
-        os.environ[name] = ",".join(of_node[:count])
+    """Make the GPUs visible that an agent would get on a free node, because imports may look."""
+    if not count:
+        return
+    name = (detect_vendor() or NVIDIA).visible
+    visible = os.environ.get(name)
+    node_gpus = visible.split(",") if visible else [str(number) for number in range(count)]
+    os.environ[name] = ",".join(node_gpus[:count])
 
 
 def _copy_job(spec: GroupSpec, home: Path) -> None:
@@ -129,12 +124,15 @@ def _copy_job(spec: GroupSpec, home: Path) -> None:
     from workers.preparation import image_pull, lock, resolver
 
     folder = local_path(spec.storage_url)
-    if folder and (planted := explain_planted(folder)):
+    planted = explain_planted(folder) if folder else None
+    if planted:
         raise CannotPrepare(planted)
-    for name in (lock.NAME, image_pull.PIN) if spec.in_container else (lock.NAME,):
-        (home / name).write_bytes(
-            read_small_file(open_folder(spec.storage_url), name, resolver.LARGEST_LOCK)
-        )
+    names = [lock.NAME]
+    if spec.in_container:
+        names.append(image_pull.PIN)
+    for name in names:
+        data = read_small_file(open_folder(spec.storage_url), name, resolver.LARGEST_LOCK)
+        (home / name).write_bytes(data)
     outside = lock.list_external_packages(lock.PackageLock.parse((home / lock.NAME).read_text()))
     if outside:
         raise CannotPrepare(
