@@ -65,6 +65,21 @@ class Batches:
 
     The position counts the batches that training has used, not those that wait in a prefetcher.
     After ``dataset``, it counts calls of ``run.step``.
+
+    The first of two ranks gets the first half of each batch:
+
+    >>> import numpy as np
+    >>> from keepstep.data import Batches
+    >>> data = Batches(np.arange(12), batch_size=4, shuffle=False, rank=0, world_size=2)
+    >>> next(iter(data)).tolist()
+    [0, 1]
+
+    The next loop continues from there. Pass ``data`` to ``run.restore``, and a restart does too.
+
+    >>> [batch.tolist() for batch in data]
+    [[4, 5], [8, 9]]
+    >>> data.epoch
+    1
     """
 
     def __init__(

@@ -53,6 +53,19 @@ class Run:
 
     ``rank``, ``world_size`` and ``local_rank`` have the same meaning as in torchrun. ``device`` is
     a torch.device or None. ``strategy`` is a tf.distribute strategy or None.
+
+    In a job, this loop resumes from its newest snapshot after a restart:
+
+    >>> import numpy as np
+    >>> import keepstep
+    >>> run = keepstep.start()
+    >>> weights = run.restore(weights=np.zeros(2)).weights
+    >>> while run.steps < 3 and not run.should_stop:
+    ...     error = weights - [8.0, 16.0]
+    ...     weights = weights - 0.5 * error
+    ...     run.step(weights=weights, loss=np.mean(error**2))
+    >>> run.steps, weights.tolist()
+    (3, [7.0, 14.0])
     """
 
     def __init__(self, environment: RankConfig, framework: FrameworkAdapter) -> None:

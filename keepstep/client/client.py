@@ -68,6 +68,15 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     may raise ServerDown (no server answers), ApiError (the server refuses) and SettingsError (the
     address, a proxy or a certificate cannot be used). The client connects at the first call, and
     again if the server has moved.
+
+    >>> import keepstep
+    >>> spec = {"name": "hello", "framework": "plain", "command": ["echo", "hello"]}
+    >>> with keepstep.Client() as client:
+    ...     job = client.submit(spec)
+    ...     print(job["state"])
+    ...     print(client.get("hello")["spec"]["command"])
+    PENDING
+    ['echo', 'hello']
     """
 
     def login_link(self, path: str = "/jobs") -> str:

@@ -12,7 +12,12 @@ from keepstep.client import ApiError, BadInput, ServerDown, StillRunning
 from tests.api.conftest import TOKEN, Running
 from tests.api.job_logs import Logs
 from tests.api.server_state import job as job  # a fixture
+from tests.docstrings import check_example
 from workers.contract.messages import CheckpointRecord
+
+
+def test_the_example_in_the_docstring_works(server: Running) -> None:
+    check_example(keepstep.Client)
 
 
 def test_a_job_from_its_submit_to_its_end(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
