@@ -29,8 +29,7 @@ __all__ = ["Batches", "mark_repeatable", "set_prefetch_depth", "timed"]
 
 
 def set_prefetch_depth(data: Any, depth: int) -> None:
-    """State how many batches of ``data`` the training thread has fetched, but not used, when it
-    calls ``run.step``.
+    """State how many batches the training thread has fetched, but not used, at ``run.step``.
 
     ``data`` is the ``Batches`` or the loader that you then pass to ``run.restore``. Batches in the
     queue of another thread or in a loader's workers do not count. Raises ValueError.
@@ -46,18 +45,16 @@ def set_prefetch_depth(data: Any, depth: int) -> None:
 
 
 def mark_repeatable(source: Any) -> Any:
-    """State that an ``IterableDataset`` or a sampler gives each epoch the same order again after a
-    restart.
+    """State that ``source`` gives each epoch the same order again after a restart, and return it.
 
-    Return it.
+    ``source`` is an ``IterableDataset`` or a sampler.
     """
     vars(source)[REPEATABLE] = True
     return source
 
 
 class Batches:
-    """Iterate over this rank's part of each batch, from the current position to the end of the
-    epoch.
+    """Iterate over this rank's part of each batch, from the current position to the epoch's end.
 
     ``data`` is an array or tensor, a tuple of them with the same first dimension, or a number of
     samples. With a number, each batch is an int64 array of sample indices. ``rank`` and
@@ -95,17 +92,19 @@ class Batches:
         environment = read_environment()
         place = environment.place
         self.rank = place.rank if rank is None else rank
-        self.world_size = place.world_size if world_size is None else world_size
-        # A job that has shrunk drops the same last batch as with all its ranks.
-        self._fewest = (
-            max(place.world_size, environment.full_world_size) if world_size is None else world_size
-        )
+        if world_size is None:
+            self.world_size = place.world_size
+            # A job that has shrunk drops the same last batch as with all its ranks.
+            self._fewest = max(place.world_size, environment.full_world_size)
+        else:
+            self.world_size = world_size
+            self._fewest = world_size
         self.length = _length(data)
         self.batch_size = batch_size
         self.seed = seed
         self.shuffle = shuffle
         self._data = data
-        # Of the next batch to hand out.
+        # The position of the next batch to hand out.
         self._epoch = 0
         self._batch = 0
         self.feed: BatchTracker | None = None  # from run.restore on
@@ -139,7 +138,9 @@ class Batches:
     @property
     def ends_epoch(self) -> bool:
         """Whether the current batch is the last of its epoch."""
-        return self._batch + 1 == len(self) if self._counts_steps else not self._batch
+        if self._counts_steps:
+            return self._batch + 1 == len(self)
+        return self._batch == 0  # the position has already moved on
 
     def peek(self) -> Any:
         """Return the next batch without moving on."""
@@ -147,17 +148,15 @@ class Batches:
 
     def __len__(self) -> int:
         """Batches per epoch."""
-        return self.length // self.batch_size + (self.length % self.batch_size >= self._fewest)
+        full_batches, samples_left = divmod(self.length, self.batch_size)
+        return full_batches + 1 if samples_left >= self._fewest else full_batches
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this rank's part of each batch that is left in the epoch."""
         epoch, numbers = self.remaining()
         # With sample indices or tf.data, the real loading happens elsewhere.
-        pick = (
-            _pick
-            if self._counts_steps or isinstance(self._data, int)
-            else STOPWATCH.timed(DATA_WAIT, _pick)
-        )
+        loads_elsewhere = self._counts_steps or isinstance(self._data, int)
+        pick = _pick if loads_elsewhere else STOPWATCH.timed(DATA_WAIT, _pick)
         batches = (pick(self._data, self.samples(epoch, number)) for number in numbers)
         yield from batches if self._counts_steps else self.counted(batches)
 
@@ -180,7 +179,8 @@ class Batches:
 
     def follow(self, feed: BatchTracker) -> BatchTracker:
         """Report each batch to ``feed`` from now on. ``run.restore`` calls it."""
-        self.feed, self._before_feed = feed, self._epoch * len(self) + self._batch
+        self._before_feed = self._epoch * len(self) + self._batch
+        self.feed = feed
         if self._read_by_thread:
             feed.warn(EARLY)
         return feed
@@ -202,8 +202,9 @@ class Batches:
             self.is_endless = False
 
     def loader(self, dataset: Any, **options: Any) -> BatchesLoader:
-        """Return a torch DataLoader that follows this object's order and position:
-        ``for x, y in data.loader(dataset, num_workers=2):``.
+        """Return a torch DataLoader that follows this object's order and position.
+
+        Write ``for x, y in data.loader(dataset, num_workers=2):``.
 
         ``dataset`` must have as many samples as ``data``. ``options`` are passed to DataLoader.
         Batches that workers fetched ahead do not count as used. Raises ValueError naming the
@@ -224,24 +225,20 @@ class Batches:
 
         from keepstep.frameworks.tensorflow.adapter import MULTI_WORKER
 
-        self._counts_steps, self._whole = True, read_environment().strategy == MULTI_WORKER
-        sample = _pick(self._data, self.samples(0, 0))
+        self._whole = read_environment().strategy == MULTI_WORKER
+        self._counts_steps = True
+        sample = _pick(self._data, self.samples(epoch=0, number=0))
 
         def signature(array: Any) -> Any:
             return tf.TensorSpec((None, *array.shape[1:]), array.dtype)
 
-        specs = (
-            tuple(signature(array) for array in sample)
-            if isinstance(sample, tuple)
-            else signature(sample)
-        )
+        specs = tuple(map(signature, sample)) if isinstance(sample, tuple) else signature(sample)
         options = tf.data.Options()
         options.experimental_distribute.auto_shard_policy = (
             tf.data.experimental.AutoShardPolicy.DATA
         )
-        dataset = tf.data.Dataset.from_generator(
-            lambda: iter(self), output_signature=specs
-        ).with_options(options)
+        dataset = tf.data.Dataset.from_generator(lambda: iter(self), output_signature=specs)
+        dataset = dataset.with_options(options)
         dataset.keepstep_batches = self  # for the Keras callback
         return dataset
 
@@ -281,10 +278,13 @@ class Batches:
         epoch = state["epoch"]
         batch = state["sample"] // self.batch_size
         # Fewer ranks may have stopped before a last batch that is too small now.
-        self._epoch, self._batch = (epoch, batch) if batch < len(self) else (epoch + 1, 0)
-        self._before_feed = (
-            self._epoch * len(self) + self._batch - (self.feed.used() if self.feed else 0)
-        )
+        if batch >= len(self):
+            epoch = epoch + 1
+            batch = 0
+        self._epoch = epoch
+        self._batch = batch
+        used_from_feed = self.feed.used() if self.feed else 0
+        self._before_feed = epoch * len(self) + batch - used_from_feed
 
     def remaining(self) -> tuple[int, range]:
         """Return (epoch, indices of the batches left in it)."""
@@ -300,20 +300,22 @@ class Batches:
         """Return the sample indices of this rank's part of a batch."""
         start = number * self.batch_size
         total = min(self.batch_size, self.length - start)
-        ranks = (0, self.world_size) if self._whole else (self.rank, self.rank + 1)
-        first, last = (start + total * r // self.world_size for r in ranks)
+        if self._whole:
+            return self._permutation(epoch)[start : start + total]
+        first = start + total * self.rank // self.world_size
+        last = start + total * (self.rank + 1) // self.world_size
         return self._permutation(epoch)[first:last]
 
     def _permutation(self, epoch: int) -> Any:
-        known = self._order  # tf.data may still read the previous epoch in another thread
-        if known is None or known[0] != epoch:
-            order = (
-                np.random.default_rng([self.seed, epoch]).permutation(self.length)
-                if self.shuffle
-                else np.arange(self.length)
-            )
-            known = self._order = (epoch, order)
-        return known[1]
+        cached = self._order  # tf.data may still read the previous epoch in another thread
+        if cached is not None and cached[0] == epoch:
+            return cached[1]
+        if self.shuffle:
+            order = np.random.default_rng([self.seed, epoch]).permutation(self.length)
+        else:
+            order = np.arange(self.length)
+        self._order = (epoch, order)
+        return order
 
 
 def _length(data: Any) -> int:

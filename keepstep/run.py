@@ -1,5 +1,4 @@
-"""The API inside a training script: ``run = keepstep.start()``, ``run.restore``, ``run.step`` and
-``run.should_stop``.
+"""The training API: ``keepstep.start``, ``run.restore``, ``run.step`` and ``run.should_stop``.
 
 - Steps count from 1, across restarts. A snapshot holds the state right after a finished step.
 - Each ``restore`` begins a stage with its own state and steps. See ``keepstep.rank.stages``.
@@ -102,15 +101,11 @@ class Run:
         """
         stop = self._session.stop
         stage = self._session.stage
-        # A script that has seen it may leave only between epochs.
-        is_delayed = stage.epoch_ends.delays_stop() and not stop.seen
-        is_delayed = is_delayed or (self._session.snapshots.is_repeating and not stop.seen)
-        return (
-            not is_delayed
-            and stop.requested
-            and not stage.window.steps
-            and stop.is_due(stage.job_steps)
-        )
+        is_delayed = stage.epoch_ends.delays_stop() or self._session.snapshots.is_repeating
+        # Once seen, a stop is never delayed: the script may leave only between epochs.
+        if is_delayed and not stop.seen:
+            return False
+        return stop.requested and not stage.window.steps and stop.is_due(stage.job_steps)
 
     @property
     def force_fp32(self) -> bool:
@@ -118,8 +113,7 @@ class Run:
         return False
 
     def restore(self, *, elastic: bool = False, **parts: Any) -> SimpleNamespace:
-        """Restore the newest valid state into the given parts, bit for bit, and save these parts
-        from now on.
+        """Restore the newest valid state into the parts, bit for bit, and save them from now on.
 
         A part can be any object with ``state_dict`` and ``load_state_dict``, a Keras model, a
         random generator, or a tree of arrays. Use the returned tree, and pass the new one to each
@@ -132,11 +126,8 @@ class Run:
         """
         adopt_calling_package()
         session = self._session
-        if (
-            session.stage.restored
-            and not self.steps
-            and not parts.keys() & session.stage.parts.keys()
-        ):
+        has_just_restored = session.stage.restored and not self.steps
+        if has_just_restored and parts.keys().isdisjoint(session.stage.parts):
             raise StateError(
                 "restore: called twice before the first step. Pass all parts in one call"
             )
@@ -199,7 +190,7 @@ class Run:
             reporter.step_finished(stage.job_steps, self._with_stage(values) if publishes else None)
         snapshots.take_if_due()
         if stage.watch:
-            stage.watch.look_if_due(stage.steps, stage.parts, None)
+            stage.watch.look_if_due(stage.steps, stage.parts, trees=None)
         if reporter.status_page and 0 < reporter.status_page.pause_request <= stage.job_steps:
             session.pause(reporter.status_page.pause_request)
         if reporter.tracer:
@@ -207,11 +198,10 @@ class Run:
         stage.step_ended = time.perf_counter()
 
     def phase(self, name: str) -> AbstractContextManager[None]:
-        """Announce long work between steps, so that KeepStep does not take it for a hang:
-        ``with run.phase("eval"):``.
+        """Announce long work between steps, so that KeepStep does not take it for a hang.
 
-        Other phases are "compile", "save" and "restore". A phase begins by waiting for a snapshot
-        that is still being copied.
+        Write ``with run.phase("eval"):``. Other phases are "compile", "save" and "restore". A phase
+        begins by waiting for a snapshot that is still being copied.
         """
         self._session.snapshots.background.before_change()  # an evaluation may swap the weights
         return self._session.reporter.phase(name)
@@ -222,7 +212,9 @@ class Run:
 
 
 class TrialRun(Run):
-    """Logs fingerprints, pauses where the trial is to be disturbed, and ends the script after the
+    """The ``Run`` of a study's trial.
+
+    It logs fingerprints, pauses where the trial is to be disturbed, and ends the script after the
     trial's last step.
     """
 
@@ -230,8 +222,9 @@ class TrialRun(Run):
         self, environment: RankConfig, framework: FrameworkAdapter, may_seed: bool
     ) -> None:
         super().__init__(environment, framework)
-        assert environment.trial is not None
-        self._trial = trial = environment.trial
+        trial = environment.trial
+        assert trial is not None
+        self._trial = trial
         self._checks_fp32 = trial.fp32 and self.rank == 0
         generation = environment.place.generation
         self._pause_after = trial.pauses[generation] if generation < len(trial.pauses) else None
@@ -259,9 +252,11 @@ class TrialRun(Run):
         }
         super().step(**values)
         step = self.job_steps
-        if self._checks_fp32 and (problem := find_fp32_problem(stage.parts)):
-            self._session.warn(EventReason.FP32_NOT_FORCED, "", problem)
-        self._checks_fp32 = False
+        if self._checks_fp32:
+            problem = find_fp32_problem(stage.parts)
+            if problem:
+                self._session.warn(EventReason.FP32_NOT_FORCED, "", problem)
+            self._checks_fp32 = False
         if self._trial.fingerprints and step <= self._trial.last_step:
             self._log_fingerprints(step, metrics)
         if step >= self._trial.last_step:
@@ -294,9 +289,8 @@ class TrialRun(Run):
         folders = [
             os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)
         ]
-        for line in format_fingerprints(
-            step, fingerprint_state(trees, numbers, [*folders, os.getcwd()])
-        ):
+        fingerprints = fingerprint_state(trees, numbers, [*folders, os.getcwd()])
+        for line in format_fingerprints(step, fingerprints):
             # Scripts replace sys.stderr, for example to silence all ranks but one.
             os.write(2, line.encode())
 
@@ -353,19 +347,16 @@ def _start(
         )
     if strategy is not None:
         framework = framework_of_strategy(strategy)
-        is_same = environment.strategy == strategy or {environment.strategy, strategy} == {
-            "auto",
-            "ddp",
-        }
+        strategies = {environment.strategy, strategy}
+        is_same = environment.strategy == strategy or strategies == {"auto", "ddp"}
         if environment.shm and not is_same:
             raise RuntimeError(
                 f"keepstep.start: this script needs `framework: {framework}` and `strategy: "
                 f"{strategy}` in the job spec"
             )
         environment = replace(environment, strategy=strategy)
-    adapter = adapter or load_adapter_class(
-        framework or environment.framework, environment.strategy
-    )
+    if adapter is None:
+        adapter = load_adapter_class(framework or environment.framework, environment.strategy)
     _warn_about_versions(environment)  # before the first call that such a version may break
     if is_serving_role(environment.role):
         server = adapter.serve(environment)  # it runs as long as this reference exists
@@ -376,16 +367,17 @@ def _start(
     else:
         _started = Run(environment, adapter.join(environment))
     _started._session.install_handlers()
-    if not mismatch and (counting := sys.modules.get(COUNTING)):
+    counting = sys.modules.get(COUNTING)
+    if counting and not mismatch:
         counting.stop_counting()
     call_after_fork(_forget_in_child)
     return _started
 
 
 def _warn_about_versions(environment: RankConfig) -> None:
-    for text in (
-        sorted(set(find_untested_libraries()) - _untested) if environment.place.rank == 0 else ()
-    ):
+    if environment.place.rank != 0:
+        return
+    for text in sorted(set(find_untested_libraries()) - _untested):
         _untested.add(text)
         print(f"keepstep: {text}", file=sys.stderr, flush=True)
         if environment.shm:
@@ -418,11 +410,11 @@ def current_or_start(framework: str, adapter: type[FrameworkAdapter] | None = No
     For integrations with training loops.
     """
     # By now, the script has set its own seeds.
-    run = _started or _start(framework, None, may_seed=False, adapter=adapter)
+    run = _started or _start(framework, strategy=None, may_seed=False, adapter=adapter)
     run._session.is_unasked = started_by_script is None
     if run._session.is_unasked and run._session.reporter.status_page:
         run._session.reporter.status_page.mark_unasked()
-    # It may have imported the trainer after keepstep.start().
+    # The script may have imported the trainer after keepstep.start().
     _warn_about_versions(run._session.environment)
     return run
 
