@@ -6,7 +6,7 @@ import json
 import os
 import sys
 
-# Those that ``restart.resume`` has added to the job's command, as JSON.
+# Holds the arguments that ``restart.resume`` has added to the job's command, as JSON.
 RESUME_VARIABLE = "KEEPSTEP_RESUME_ARGUMENTS"
 
 

@@ -21,20 +21,21 @@ from keepstep.rank.stages.arguments import read_arguments, remove_added_argument
 from keepstep.state.stage_keys import StageKey, stable_words
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
-# Or by launch tools.
+# Variables that shells or launch tools set on their own.
 _SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "TORCHELASTIC_RUN_ID", LAUNCH_VARIABLE})
 _SETTING = re.compile(r"^--|=|^[-+.\de]*\d$")
-# Of a loop's value, which may be a dataset.
+# Limits for reading a loop's value, which may be a dataset.
 _DEPTH = 3
 _ITEMS = 32
-# Its saved keys lack the values of loops over such attributes.
+# Keys that release 0.2 saved lack the values of loops over these attributes.
 _UNKEYED_IN_0_2 = frozenset({"steps", "step", "epoch"})
 
 
 @dataclass(frozen=True)
 class StageCaller:
-    """``label`` is for messages, such as "train.py:31, fold=2".
+    """The command and the place in the user's script that begin a stage.
 
+    ``label`` is for messages, such as "train.py:31, fold=2".
     ``loops`` has the (file, line) of each loop over stages.
 
     ``aliases`` maps the hashes that release 0.2 may have saved for this stage to those in ``key``.
@@ -51,13 +52,10 @@ class StageCaller:
 
     def update_key(self, saved: StageKey) -> StageKey:
         """Return a saved key with today's hashes in place of those of an earlier release."""
-        has_no_values = self.hides_loops and not self.key.loops
-        if (
-            self.former
-            and saved.place == self.former.place
-            and (has_no_values or saved.loops == self.former.loops)
-        ):
-            saved = replace(saved, place=self.key.place, loops=self.key.loops)
+        if self.former and saved.place == self.former.place:
+            has_no_values = self.hides_loops and not self.key.loops
+            if has_no_values or saved.loops == self.former.loops:
+                saved = replace(saved, place=self.key.place, loops=self.key.loops)
         return replace(
             saved,
             command=self.aliases.get(saved.command, saved.command),
@@ -65,11 +63,9 @@ class StageCaller:
         )
 
     def move_here(self, saved: StageKey) -> StageKey:
-        """Return a saved key as if its stage had begun in this place, which may be outside its
-        loops.
-        """
+        """Return a saved key as if its stage had begun here, which may be outside its loops."""
         here = self.former if self.former and self.former.sources == saved.sources else self.key
-        return replace(saved, place=here.place, loops=self.key.loops and saved.loops)
+        return replace(saved, place=here.place, loops=saved.loops if self.key.loops else "")
 
 
 def find_caller() -> StageCaller:
@@ -80,9 +76,8 @@ def find_caller() -> StageCaller:
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
     name = os.environ.get(NAME_VARIABLE, "")
     if name:
-        return StageCaller(
-            StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops)
-        )
+        key = StageKey(job, _hash(name), program=_hash(name), shell="named")
+        return StageCaller(key, name, frozenset(loops))
     # All ranks need the same key.
     argv = [
         word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))
@@ -100,27 +95,20 @@ def find_caller() -> StageCaller:
     for former in _list_without_hooks(variables):
         aliases[_hash(stable_words([*former, *argv]))] = key.command
         aliases[_hash([former, argv, lines])] = key.details
-    return StageCaller(
-        key,
-        ", ".join([*lines[-1:], *(value for value in values[:4] if len(value) <= 60)])
-        or os.path.basename(sys.argv[0]),
-        frozenset(loops),
-        aliases,
-        former=_describe_place(
-            [call for call in calls if not is_installed(call.file)], _UNKEYED_IN_0_2
-        )[0],
-        hides_loops=any(
-            call.local_variables is None and read_surroundings(call).loops for call in calls
-        ),
+    short_values = [value for value in values[:4] if len(value) <= 60]
+    label = ", ".join(lines[-1:] + short_values) or os.path.basename(sys.argv[0])
+    script_calls = [call for call in calls if not is_installed(call.file)]
+    former_place, _, _ = _describe_place(script_calls, _UNKEYED_IN_0_2)
+    hides_loops = any(
+        call.local_variables is None and read_surroundings(call).loops for call in calls
     )
+    return StageCaller(key, label, frozenset(loops), aliases, former_place, hides_loops)
 
 
 def _describe_place(
     calls: list[UserFrame], unkeyed: frozenset[str] = frozenset()
 ) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
-    """Return a key with only place, loops and sources, the values of these loops, and their (file,
-    line).
-    """
+    """Return (a key with only place, loops and sources, the loops' values, their (file, line))."""
     places = []
     values = []
     sources = []
@@ -135,21 +123,15 @@ def _describe_place(
             if unkeyed.isdisjoint(loop.attributes):
                 loops.add((call.file, loop.line))
                 values += _values(call.local_variables or {}, loop.variables)
-    return (
-        StageKey(
-            "",
-            place=_hash(places),
-            loops=_hash(values) if values else "",
-            sources=" ".join(sources),
-        ),
-        values,
-        loops,
-    )
+    loops_hash = _hash(values) if values else ""
+    key = StageKey(job="", place=_hash(places), loops=loops_hash, sources=" ".join(sources))
+    return key, values, loops
 
 
 def _list_without_hooks(variables: list[str]) -> list[list[str]]:
-    """Return what the variables could be if our hooks were not on PYTHONPATH, as for `plain` and
-    `tensorflow` in release 0.2.
+    """Return what the variables could be if our hooks were not on PYTHONPATH.
+
+    Release 0.2 did not put them there for `plain` and `tensorflow`.
     """
     folder = os.environ.get(FOLDER_VARIABLE)
     if not folder:
@@ -173,24 +155,21 @@ def _program(words: list[str]) -> list[str]:
 
 
 def _values(variables: dict[str, Any], names: list[str]) -> list[str]:
-    return [
-        f"{name}={text}"
-        for name in names
-        if (text := _stable_text(variables.get(name), _DEPTH)) is not None
-    ]
+    values = []
+    for name in names:
+        text = _stable_text(variables.get(name), _DEPTH)
+        if text is not None:
+            values.append(f"{name}={text}")
+    return values
 
 
 def _stable_text(value: Any, depth: int) -> str | None:
-    """Return the parts of a loop's value that are the same in every process, or None if there are
-    none.
-    """
+    """Return the parts of a loop's value that are the same in every process, if there are any."""
     if isinstance(value, Number | str | PurePath):
         return str(value)
     if depth and isinstance(value, dict | list | tuple) and len(value) <= _ITEMS:
-        texts = [
-            _stable_text(item, depth - 1)
-            for item in (value.items() if isinstance(value, dict) else value)
-        ]
+        items = value.items() if isinstance(value, dict) else value
+        texts = [_stable_text(item, depth - 1) for item in items]
         return f"({', '.join(filter(None, texts))})" if any(texts) else None
     return None
 
@@ -201,19 +180,24 @@ def _describe_shell() -> tuple[str, list[str]]:
     Both are empty if this is that command.
     """
     with contextlib.suppress(OSError):
-        if hasattr(os, "getsid") and (rank := os.getsid(0)) != os.getpid():
-            # Of the launcher, whose variables /proc would show.
-            is_fork = os.path.samefile(f"/proc/{rank}/exe", "/proc/self/exe")
-            added = (
-                set() if is_fork else set(_read("self", "environ")) - set(_read(rank, "environ"))
-            )
-            # The tool's imports name caches on this node.
-            if LAUNCH_VARIABLE in os.environ and (tmp := os.environ.get("TMPDIR")):
-                added = {entry for entry in added if tmp not in entry}
-            return _hash(remove_added_arguments(_read(rank, "cmdline"))), sorted(
-                entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS
-            )
+        rank_pid = os.getsid(0) if hasattr(os, "getsid") else os.getpid()
+        if rank_pid != os.getpid():
+            variables = _list_added_variables(rank_pid)
+            command = remove_added_arguments(_read(rank_pid, "cmdline"))
+            return _hash(command), variables
     return "", []
+
+
+def _list_added_variables(rank_pid: int) -> list[str]:
+    """Return each NAME=value that the job's command has set for this process. Raises OSError."""
+    # For a fork of the launcher, /proc would show the launcher's variables.
+    if os.path.samefile(f"/proc/{rank_pid}/exe", "/proc/self/exe"):
+        return []
+    added = set(_read("self", "environ")) - set(_read(rank_pid, "environ"))
+    tmp = os.environ.get("TMPDIR")
+    if LAUNCH_VARIABLE in os.environ and tmp:  # the launch tool's imports name caches on this node
+        added = {entry for entry in added if tmp not in entry}
+    return sorted(entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS)
 
 
 def _read(pid: int | str, name: str) -> list[str]:

@@ -27,7 +27,7 @@ _ONE_RANK = 1 << 48
 
 
 class StageOutcome(StrEnum):
-    """Of the newest stage."""
+    """Whether and how the newest stage has ended."""
 
     NONE = "none"  # no stage has begun
     OPEN = "open"  # it still runs, or its process died
@@ -37,6 +37,8 @@ class StageOutcome(StrEnum):
 
 @dataclass
 class StageHandover:
+    """How far a rank has come through its stages, and which snapshot holds their state."""
+
     generation: int
     started_at: float  # of the rank, in Unix seconds
     outcome: StageOutcome = StageOutcome.NONE
@@ -58,7 +60,7 @@ class StageHandover:
     stopped_from: int | None = None
 
     def write(self, shm: Path, rank: int) -> None:
-        """Raises OSError."""
+        """Store it for the next stage and the node's other ranks. Raises OSError."""
         write_atomically(NodeFiles(shm).stages(rank), json.dumps(asdict(self)).encode())
 
     def agree_on_snapshot(self, store: Any, world_size: int) -> None:
@@ -86,9 +88,9 @@ class StageHandover:
         """
         if self.agreed is None:
             return self.snapshot, self.fallback
-        return _raise_to(store, f"{key}/newest", self.snapshot), _raise_to(
-            store, f"{key}/agreed", self.agreed
-        )
+        newest = _raise_to(store, f"{key}/newest", self.snapshot)
+        agreed = _raise_to(store, f"{key}/agreed", self.agreed)
+        return newest, agreed
 
     def wait_for_node(self, shm: Path, place: RankPosition) -> None:
         """Wait until all ranks of this node have made the same call.
@@ -99,22 +101,24 @@ class StageHandover:
         self.write(shm, place.rank)
         first = place.rank - place.local_rank
         for rank in range(first, first + place.local_world_size):
-            while (
-                other := read_handover(shm, rank, self.generation)
-            ) is None or other.barriers < self.barriers:
+            while not self._has_reached_barrier(shm, rank):
                 time.sleep(POLL_S)
+
+    def _has_reached_barrier(self, shm: Path, rank: int) -> bool:
+        other = read_handover(shm, rank, self.generation)
+        return other is not None and other.barriers >= self.barriers
 
 
 def _raise_to(store: Any, key: str, step: int) -> int:
     """Put ``step`` under ``key`` unless a newer one is there. Return the newer one."""
-    found = int(store.compare_set(key, "", str(step)))
-    while found < step:
-        found = int(store.compare_set(key, str(found), str(step)))
-    return found
+    stored = int(store.compare_set(key, "", str(step)))
+    while stored < step:
+        stored = int(store.compare_set(key, str(stored), str(step)))
+    return stored
 
 
 def read_handover(shm: Path, rank: int, generation: int) -> StageHandover | None:
-    """Return None if no stage of this rank has begun in this generation."""
+    """Return a rank's handover, or None if none of its stages has begun in this generation."""
     with contextlib.suppress(FileNotFoundError):
         handover = StageHandover(**json.loads(NodeFiles(shm).stages(rank).read_text()))
         if handover.generation == generation:

@@ -34,12 +34,11 @@ def find_indivisible_part(parts: Mapping[str, Any]) -> str | None:
     data = sys.modules.get("torch.utils.data")
     if data is None:
         return None
+    kinds = data.DataLoader | data.DistributedSampler | data.IterableDataset
     for name, part in parts.items():
         held = {f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()}
         for path, value in ({name: part} | held).items():
-            if isinstance(
-                value, data.DataLoader | data.DistributedSampler | data.IterableDataset
-            ) and hasattr(value, "state_dict"):
+            if isinstance(value, kinds) and hasattr(value, "state_dict"):
                 return (
                     f"{path} is a {type(value).__name__}, so another number of ranks would skip "
                     "or repeat samples"
@@ -48,7 +47,7 @@ def find_indivisible_part(parts: Mapping[str, Any]) -> str | None:
 
 
 def read_state(environment: RankConfig, begin: RestoreConfig) -> RestoredState:
-    """Raises StateUnavailable."""
+    """Open the state in shared memory that ``begin`` names. Raises StateUnavailable."""
     assert environment.shm is not None
     place = environment.place
     try:
@@ -118,12 +117,11 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
     # In growing batches, so that state that differs on all ranks is refused early.
     while len(trees) < len(sample.ranks):
         trees = state.ranks.trees(sample.ranks[: 3 + 2 * len(trees)])
-        lists, currents = zip(
-            *(unpack_stages(state.step, state.shared, own) for own in trees.values()), strict=True
-        )
+        unpacked = [unpack_stages(state.step, state.shared, tree) for tree in trees.values()]
+        stages_per_rank, currents = zip(*unpacked, strict=True)
         stages = [
-            _adapt_stage(dict(zip(trees, each, strict=True)), len(state.ranks), rank)
-            for each in zip(*lists, strict=True)
+            _adapt_stage(dict(zip(trees, same_stage, strict=True)), len(state.ranks), rank)
+            for same_stage in zip(*stages_per_rank, strict=True)
         ]
     sample.complete([stage.own.parts for stage in stages], trees, state.ranks.holder)
     return stages, currents[0]
@@ -131,7 +129,6 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
 
 def _adapt_stage(by_rank: dict[int, SavedStage], saved_by: int, rank: int) -> SavedStage:
     stage = by_rank[rank % saved_by]
-    own, reseed = adapt_local_state(
-        {old: each.own for old, each in by_rank.items()}, saved_by, rank, stage.generators
-    )
+    local_states = {old_rank: saved.own for old_rank, saved in by_rank.items()}
+    own, reseed = adapt_local_state(local_states, saved_by, rank, stage.generators)
     return replace(stage, own=replace(own, elastic=True), reseed=reseed)

@@ -1,5 +1,6 @@
-"""Leads one rank through the stages of its job: finds the state of each stage, and hands the states
-of all on to the next one.
+"""Leads one rank through the stages of its job.
+
+It finds the state of each stage, and hands the states of all on to the next one.
 """
 
 from __future__ import annotations
@@ -104,7 +105,10 @@ def read_pending_keys(environment: RankConfig) -> list[StageKey]:
         return []
     handover = read_handover(environment.shm, environment.place.rank, environment.place.generation)
     if handover is None or handover.restored is None:
-        return StageSequence.take_over_or_exit(environment, 0.0, None, lambda *_: None).read_keys()
+        stages = StageSequence.take_over_or_exit(
+            environment, started_at=0.0, store=None, warn=lambda *_: None
+        )
+        return stages.read_keys()
     return [
         StageKey(*fields)
         for index, (fields, _) in enumerate(handover.restored)
@@ -167,7 +171,7 @@ class StageSequence:
 
     @property
     def number(self) -> int:
-        """Of the current stage, from 1."""
+        """The number of the current stage, from 1."""
         return self._current + 1
 
     @property
@@ -176,9 +180,7 @@ class StageSequence:
 
     @property
     def is_replayed(self) -> bool:
-        """Whether a later stage has saved the newest state, so that the script only passes through
-        this one.
-        """
+        """Whether the script only passes through, because a later stage saved the newest state."""
         return not self._saved_last
 
     @property
@@ -194,9 +196,7 @@ class StageSequence:
 
     @property
     def restored_steps(self) -> int:
-        """The steps in the saved state of the current stage, or of the next one if none
-        has begun.
-        """
+        """The saved steps of the current stage, or of the next one if none has begun."""
         return self._all[self._current].steps if self._all else self.expected_steps()
 
     def expected_steps(self) -> int:
@@ -224,11 +224,10 @@ class StageSequence:
         Raises StateError.
         """
         stages, last = self._peek()
-        return (
-            []
-            if self._has_finished(stages[last].key)
-            else stages[max(self._handover.used, default=UNSAVED) + 1 :]
-        )
+        if self._has_finished(stages[last].key):
+            return []
+        last_begun = max(self._handover.used, default=UNSAVED)
+        return stages[last_begun + 1 :]
 
     def skip(self, key: StageKey) -> None:
         """Pass over the restored stage with this key.
@@ -242,7 +241,7 @@ class StageSequence:
                 return
 
     def read_keys(self) -> list[StageKey]:
-        """Return those of the restored stages. Raises StateError."""
+        """Return the keys of the restored stages. Raises StateError."""
         if self._handover.restored is None and self._environment.restore:
             self._remember(self._peek()[0])
         return [StageKey(*fields) for fields, _ in self._handover.restored or ()]
@@ -268,7 +267,7 @@ class StageSequence:
             if cause is None or cause is error:
                 raise
             raise cause from None  # adapters add advice for the script, which is not to blame
-        # Ranks overwrite their shares of it once they train again.
+        # Ranks overwrite their shares of the snapshot once they train again.
         if self._handover.snapshot and self._environment.shm:
             self._handover.wait_for_node(self._environment.shm, self._environment.place)
 
@@ -276,44 +275,45 @@ class StageSequence:
         self._leave_if_stopped()
         if self._environment.shm is None:
             return None
-        self.caller, handover = self._find_caller(), self._handover
+        self.caller = self._find_caller()
+        handover = self._handover
         stages, last = self._read(elastic)
         keys = [stage.key for stage in stages]
         index, is_guess = self._find(self.caller, keys, keys)
-        self.is_automatic, self.upcoming = self.upcoming.is_automatic, HyperparameterHashes()
+        self.is_automatic = self.upcoming.is_automatic
+        self.upcoming = HyperparameterHashes()
         saved = None if index is None else stages[index].loaded(parts=False)
         self._current = len(stages) if index is None else index
         self._saved_last = index in (None, last)
         generators = [name for name, part in parts.items() if is_generator(part)]
-        mine = SavedStage(
+        placeholder = SavedStage(
             self.caller.key,
-            saved.steps if saved else 0,
-            generators,
-            {},
-            RankLocalState(),
-            bool(saved and saved.finished),
+            steps=saved.steps if saved else 0,
+            generators=generators,
+            shared={},
+            own=RankLocalState(),
+            finished=bool(saved and saved.finished),
         )
-        self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
+        self._all = [*stages[: self._current], placeholder, *stages[self._current + 1 :]]
         handover.used.append(self._current)
         if handover.failed_label:
-            self._warn(
-                EventReason.STATE_CHANGED,
-                AFTER_FAILURE,
-                AFTER_FAILURE.format(failed=handover.failed_label, label=self.caller.label),
-            )
+            text = AFTER_FAILURE.format(failed=handover.failed_label, label=self.caller.label)
+            self._warn(EventReason.STATE_CHANGED, AFTER_FAILURE, text)
         if saved is None and self.is_automatic:
             self._check_new_trial()
-        # Else they are large, and this stage will hardly save them.
+        # After a resize, the other stages are large, and a replayed stage will hardly save them.
         if self._saved_last or not self._is_resized:
             self._all = [stage.loaded() for stage in self._all]
         self._write(StageOutcome.OPEN)
-        if saved is not None and (names := set(saved.shared) | set(saved.own.parts)) != set(parts):
-            raise StateError(
-                f"restore: step {saved.steps} has the parts {sorted(names)}, "
-                f"but the script passes {sorted(parts)}. Pass the same parts"
-            )
+        if saved is not None:
+            names = set(saved.shared) | set(saved.own.parts)
+            if names != set(parts):
+                raise StateError(
+                    f"restore: step {saved.steps} has the parts {sorted(names)}, "
+                    f"but the script passes {sorted(parts)}. Pass the same parts"
+                )
         if is_guess:
-            self._say(EventReason.STATE_CHANGED, GUESSED)
+            self._warn_for_stage(EventReason.STATE_CHANGED, GUESSED)
         self._announce(saved)
         return saved
 
@@ -332,28 +332,24 @@ class StageSequence:
         }
 
     def _check_new_trial(self) -> None:
-        """Warn if only its hyperparameters keep the current stage from a saved state, or if an
-        earlier trial may have got its state.
+        """Warn if the current stage starts from scratch, although a saved state may belong to it.
 
+        Either only its hyperparameters differ, or an earlier trial may have got that state.
         Raises TooManyTrainings.
         """
         key = self.caller.key
         siblings = self._find_siblings(key)
         for index, other in siblings.items():
-            is_candidate = index not in self._handover.used and (key.command, key.loops) == (
-                other.command,
-                other.loops,
-            )
-            if is_candidate and (
-                names := find_differences(key.hyperparameters, other.hyperparameters)
-            ):
-                self._warn_for_place(OTHER_TRIAL, names)
-            was_restored = index in self._handover.used and index < len(
-                self._handover.restored or ()
-            )
-            # Only now do we know that this place trains several times.
-            if was_restored and key.command == other.command:
-                self._warn_for_place(BY_ORDER, [])
+            if key.command != other.command:
+                continue
+            if index in self._handover.used:
+                was_restored = index < len(self._handover.restored or ())
+                if was_restored:  # only now do we know that this place trains several times
+                    self._warn_for_place(BY_ORDER, [])
+            elif key.loops == other.loops:
+                names = find_differences(key.hyperparameters, other.hyperparameters)
+                if names:
+                    self._warn_for_place(OTHER_TRIAL, names)
         if len(siblings) >= MAX_AUTOMATIC_STAGES:
             raise TooManyTrainings(
                 f"snapshots already hold {MAX_AUTOMATIC_STAGES} trainings from this place in the "
@@ -375,15 +371,11 @@ class StageSequence:
             self._warn_for_place(OTHER_VALUES, names or changed_settings)
         elif self.is_automatic:
             follows_new_stage = self._current < max(self._handover.used)  # it may build on that one
-            # If the loop skips that one.
-            may_be_next_trial = (
-                bool(self.caller.loops) and not key.loops and self._has_finished(saved.key)
-            )
-            if (
-                follows_new_stage
-                or may_be_next_trial
-                or any(other.command == saved.key.command for other in siblings)
-            ):
+            is_in_unkeyed_loop = bool(self.caller.loops) and not key.loops
+            # The loop may skip the trial that has finished.
+            may_be_next_trial = is_in_unkeyed_loop and self._has_finished(saved.key)
+            shares_command = any(other.command == saved.key.command for other in siblings)
+            if follows_new_stage or may_be_next_trial or shares_command:
                 self._warn_for_place(BY_ORDER, [])
         elif saved.key in siblings or self.caller.hides_loops:
             self._warn_for_place(BY_ORDER, [])
@@ -402,17 +394,15 @@ class StageSequence:
         self._restored = None
         self._saved_last = True
         if self._all and self._all[self._current].finished:
-            self._say(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
+            self._warn_for_stage(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
 
     def pack(
         self, shared: dict[str, Any], own: RankLocalState, steps: int
     ) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the trees of a snapshot, from those of the current stage after its step
-        ``steps``.
-        """
+        """Return the trees of a snapshot, from those of the current stage after ``steps`` steps."""
         stages = self._all.copy()
-        mine = self._all[self._current]
-        stages[self._current] = SavedStage(mine.key, steps, mine.generators, shared, own)
+        current = self._all[self._current]
+        stages[self._current] = SavedStage(current.key, steps, current.generators, shared, own)
         return pack_stages(stages, self._current)
 
     def end(
@@ -425,30 +415,21 @@ class StageSequence:
         """
         handover = self._handover
         shm = self._environment.shm
-        if job_steps > handover.step and self._all:
-            handover.fallback, handover.snapshot = (
-                regular or handover.snapshot,
-                last or handover.snapshot,
-            )
-            handover.agreed = agreed
-        if (
-            self._all
-            and self._saved_last
-            and (job_steps > handover.step or self._all[self._current].steps)
-        ):
-            handover.trained_to = job_steps
-        if (
-            self._all
-            and self.is_automatic
-            and job_steps == handover.step
-            and not self.restored_steps
-        ):
-            handover.used[-1] = UNSAVED  # an attempt that failed at once, as for lack of memory
-        elif self._all and shm is not None and not stopped:
-            with contextlib.suppress(OSError):
-                note_finished(shm, self.caller.key)
-        if self._all and stopped:
-            handover.stopped_from = handover.step
+        if self._all:
+            has_trained = job_steps > handover.step
+            if has_trained:
+                handover.fallback = regular or handover.snapshot
+                handover.snapshot = last or handover.snapshot
+                handover.agreed = agreed
+            if self._saved_last and (has_trained or self.restored_steps):
+                handover.trained_to = job_steps
+            if self.is_automatic and job_steps == handover.step and not self.restored_steps:
+                handover.used[-1] = UNSAVED  # an attempt that failed at once, as for lack of memory
+            elif shm is not None and not stopped:
+                with contextlib.suppress(OSError):
+                    note_finished(shm, self.caller.key)
+            if stopped:
+                handover.stopped_from = handover.step
         handover.step = job_steps
         self._all = []
         self._saved_last = True
@@ -488,25 +469,19 @@ class StageSequence:
         index = find_stage(caller.key, keys, self._handover.used)
         if index is not None:
             return index, False
-        if caller.key.hyperparameters and not self.upcoming.must_match(
-            self._environment.place.world_size
-        ):
-            return self._find(
-                replace(caller, key=replace(caller.key, hyperparameters="")), keys, saved
-            )
+        world_size = self._environment.place.world_size
+        if caller.key.hyperparameters and not self.upcoming.must_match(world_size):
+            looser_key = replace(caller.key, hyperparameters="")
+            return self._find(replace(caller, key=looser_key), keys, saved)
         index = guess_stage(caller.key, keys, self._handover.used)
-        return (
-            (index, True)
-            if index == len(keys) - 1 and not self._has_finished(saved[-1])
-            else (None, False)
-        )
+        if index == len(keys) - 1 and not self._has_finished(saved[-1]):
+            return index, True
+        return None, False
 
     def _find_own(self, state: RestoredState) -> Any:
-        return (
-            state.ranks[self._environment.place.rank % len(state.ranks)]
-            if state.ranks
-            else state.own
-        )
+        if state.ranks:
+            return state.ranks[self._environment.place.rank % len(state.ranks)]
+        return state.own
 
     def _has_finished(self, key: StageKey) -> bool:
         return self._environment.shm is not None and has_finished(self._environment.shm, key)
@@ -528,20 +503,15 @@ class StageSequence:
         else:
             handover.restored = []
             return [], None
-        self._restored, handover.step = None, max(handover.step, state.step)
+        self._restored = None
+        handover.step = max(handover.step, state.step)
         self._is_resized = bool(state.ranks)
         stages, last = unpack_rank_stages(self._environment, state, elastic)
         place = self._environment.place
-        if (
-            place.rank == 0
-            and len(state.ranks or ()) > place.world_size
-            and any(stage.own.has_own_replica for stage in stages)
-        ):
-            self._warn(
-                EventReason.STATE_CHANGED,
-                DROPS_REPLICAS,
-                DROPS_REPLICAS.format(step=state.step, count=place.world_size),
-            )
+        has_shrunk = len(state.ranks or ()) > place.world_size
+        if place.rank == 0 and has_shrunk and any(stage.own.has_own_replica for stage in stages):
+            text = DROPS_REPLICAS.format(step=state.step, count=place.world_size)
+            self._warn(EventReason.STATE_CHANGED, DROPS_REPLICAS, text)
         if not handover.snapshot and begin is not None and begin.source_folders is not None:
             for stage in stages:
                 # Imported state gains nothing by passing through a job.
@@ -569,7 +539,7 @@ class StageSequence:
         place = self._environment.place
         assert shm is not None
         self._handover.wait_for_node(shm, place)
-        return read_state(self._environment, RestoreConfig(step, Source.MEMORY, None))
+        return read_state(self._environment, RestoreConfig(step, Source.MEMORY, staged=None))
 
     def _remember(self, stages: list[SavedStage]) -> None:
         self._handover.restored = [(list(astuple(stage.key)), stage.steps) for stage in stages]
@@ -580,19 +550,14 @@ class StageSequence:
         if saved is not None and saved.finished:
             print(f"keepstep: {self._describe(REPLAYED)}", flush=True)
         elif saved is None and self.has_others:
-            self._say(EventReason.STAGE_STARTED, STARTED)
+            self._warn_for_stage(EventReason.STAGE_STARTED, STARTED)
             for index, stage in enumerate(self._all):
-                if (
-                    index not in self._handover.used
-                    and not stage.finished
-                    and not self._has_finished(stage.key)
-                ):
-                    text = NOT_RESUMED.format(
-                        old=index + 1, steps=stage.steps, label=self.caller.label
-                    )
-                    self._warn(EventReason.STATE_CHANGED, f"stage {index}", text)
+                if index in self._handover.used or stage.finished or self._has_finished(stage.key):
+                    continue
+                text = NOT_RESUMED.format(old=index + 1, steps=stage.steps, label=self.caller.label)
+                self._warn(EventReason.STATE_CHANGED, f"stage {index}", text)
 
-    def _say(self, reason: EventReason, text: str) -> None:
+    def _warn_for_stage(self, reason: EventReason, text: str) -> None:
         self._warn(reason, f"stage {self.number}", self._describe(text))
 
     def _describe(self, text: str) -> str:

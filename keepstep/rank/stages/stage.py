@@ -1,6 +1,4 @@
-"""The state of the stage that a rank is in: its parts, its steps, and everything that
-watches them.
-"""
+"""A rank's current stage: its parts, its steps, and everything that watches them."""
 
 from __future__ import annotations
 
@@ -85,11 +83,9 @@ class TrainingStage:
         self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
         self.stepped = False  # in this process
         self.step_ended: float | None = None  # seconds of ``perf_counter``
-        self.asked_step = (
-            # The script has read ``run.steps`` before ``run.restore``. Our own code reads
-            # ``TrainingStage.steps`` there.
-            False
-        )
+        # The script has read ``run.steps`` before ``run.restore``. Our own code reads
+        # ``TrainingStage.steps`` there.
+        self.asked_step = False
         self.elastic = False
         self.memory: dict[str, Any] = {}  # for trainers; not saved
         self.unsampled_parts: Collection[str] = ()  # too slow to read for a sketch
@@ -104,18 +100,16 @@ class TrainingStage:
         self.weights = WeightsWatch({})
         self.watch: UnsavedStateWatch | None = None
         self.feeds = BatchTrackerGroup(self._warn_unsaved)
-        self.epoch_ends = EpochEndTracker({}, 1)
+        self.epoch_ends = EpochEndTracker({}, world_size=1)
         self.window = WindowWatch(framework, {}, self._warn_unsaved)
         self._hooks = self._list_hooks()
 
     @property
     def steps(self) -> int:
-        """See ``Run.steps``."""
-        return (
-            self._stages.expected_steps()
-            if self.steps_elsewhere is None
-            else self.job_steps - self.steps_elsewhere
-        )
+        """The finished steps of this stage. See ``Run.steps``."""
+        if self.steps_elsewhere is None:
+            return self._stages.expected_steps()
+        return self.job_steps - self.steps_elsewhere
 
     @property
     def delays_snapshot(self) -> bool:
@@ -142,22 +136,21 @@ class TrainingStage:
         """Load the saved state into the parts, and return it if there is one. Raises StateError."""
         parts = given
         with self._stages.begin(given, elastic) as saved:
-            self._originals = originals = OriginalArrays(given)
+            originals = OriginalArrays(given)
+            self._originals = originals
             SOURCES.folders = saved.own.attached.get(SOURCE_FOLDERS) if saved else None
             if saved is not None:
-                saved.own.replaced = (
-                    originals.guess_replaced(given, saved.own.attached.get("in_place") or ())
-                    | saved.own.replaced
-                )
+                in_place = saved.own.attached.get("in_place") or ()
+                saved.own.replaced = originals.guess_replaced(given, in_place) | saved.own.replaced
                 with restrict_pickle(SOURCES.is_imported):
                     parts = self._framework.apply(parts, saved.shared, saved.own)
                 self._framework.reseed(saved.reseed, parts, rank)
                 self._restored_attached = saved.own.attached
         self.job_steps = self._stages.job_steps
         self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
-        parts = self._refill(
-            given, originals.put_back(self._adapt_to_script(parts), saved.own if saved else None)
-        )
+        parts = self._adapt_to_script(parts)
+        parts = originals.put_back(parts, saved.own if saved else None)
+        parts = self._refill(given, parts)
         hashes = self._stages.caller.key.hyperparameters
         if hashes:
             self.attach(HYPERPARAMETERS, lambda: hashes)
@@ -165,7 +158,8 @@ class TrainingStage:
             self._stages.warn_if_doubtful(
                 saved, self.settings.changed_names or self.settings.redrawn_names
             )
-        self._parts, self.elastic = parts, elastic and self._stages.others_are_elastic
+        self._parts = parts
+        self.elastic = elastic and self._stages.others_are_elastic
         self._structure = self._framework.structure(parts)
         self.window = WindowWatch(self._framework, parts, self._warn_unsaved)
         self._find_listeners()
@@ -182,15 +176,15 @@ class TrainingStage:
         self._hooks = self._list_hooks()
 
     def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
-        """Give the restored parts the settings that the user has changed, and fetch the best model
-        from an earlier folder.
+        """Give the restored parts the settings that the user has changed.
+
+        Also fetch the best model from an earlier folder.
         """
-        move = FolderRelocation(
-            self.attach("location", partial(dict, current_folders())) or current_folders()
-        )
+        saved_folders = self.attach("location", partial(dict, current_folders()))
+        move = FolderRelocation(saved_folders or current_folders())
         move.copy_best_files()
         record = self.attach("settings", self.settings.state)
-        # Such a script may build its parts differently for each step.
+        # A script that has asked for the step may build its parts differently for each step.
         if not (self.asked_step and move.is_same_job):
             self.settings.load(record, not move.is_same_job, self.asked_step)
         with restrict_pickle(SOURCES.is_imported):  # schedulers load states from that record
@@ -261,7 +255,7 @@ class TrainingStage:
         """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""
         # A callback counts a step only after the end of its epoch.
         if self.watch is None or self.watch.owners is not None:
-            self.epoch_ends = EpochEndTracker({}, 1)
+            self.epoch_ends = EpochEndTracker({}, world_size=1)
             self._hooks = self._list_hooks()
             return
         try:
@@ -298,10 +292,9 @@ class TrainingStage:
                 for name, part in fresh.items()
             )
             self._parts |= fresh
-            for name in [
-                name for name, part in fresh.items() if self._in_place.get(name, part) is not part
-            ]:
-                del self._in_place[name]
+            for name, part in fresh.items():
+                if name in self._in_place and self._in_place[name] is not part:
+                    del self._in_place[name]
             if replaced:  # trees are new at each step, other parts are not
                 self._framework.begin(self._parts)
                 self.settings.follow(self._parts)
@@ -319,21 +312,19 @@ class TrainingStage:
         """Return the state that all ranks share, and this rank's own."""
         assert self._parts is not None
         shared, own = self._framework.capture(self._parts)
-        own.elastic, own.attached = (
-            self.elastic,
-            {name: state() for name, state in self.attached.items()},
-        )
-        own.attached |= {OPEN_WINDOW: True} if self.window.steps else {}
+        own.elastic = self.elastic
+        own.attached = {name: state() for name, state in self.attached.items()}
+        if self.window.steps:
+            own.attached[OPEN_WINDOW] = True
         own.replaced = self._originals.replaced(self._parts)
         return shared, own
 
     def warn_if_structure_changed(self) -> None:
         structure = self._framework.structure(self._parts or {})
-        found = "; ".join(describe_differences(self._structure, structure))
-        if found:
-            self._warn(
-                EventReason.STATE_CHANGED, found, CHANGED.format(found=found, step=self.steps)
-            )
+        differences = "; ".join(describe_differences(self._structure, structure))
+        if differences:
+            text = CHANGED.format(found=differences, step=self.steps)
+            self._warn(EventReason.STATE_CHANGED, differences, text)
         self._structure = structure
 
     # -- hooks for trainers
@@ -363,9 +354,7 @@ class TrainingStage:
                 self.settings.merge(self.parts)
 
     def accept_changes(self) -> None:
-        """Accept the parts as they are now, because a restart gets here and then calls
-        ``reapply``.
-        """
+        """Accept the parts as they are, because a restart gets here and then calls ``reapply``."""
         self._framework.begin(self.parts)
         self.settings.follow(self.parts)
         self._structure = self._framework.structure(self.parts)
@@ -375,20 +364,18 @@ def describe_differences(
     before: Mapping[str, Mapping[str, Any]], now: Mapping[str, Mapping[str, Any]]
 ) -> list[str]:
     """Describe each part that gained, lost or resized items. A size of None means not known yet."""
-    found = []
+    differences = []
     for part, new in now.items():
         old = before.get(part, {})
+        gained = [key for key in new if key not in old]
+        lost = [key for key in old if key not in new]
         resized = [
             key for key in new if key in old and old[key] is not None and old[key] != new[key]
         ]
-        for verb, keys in (
-            ("gained", [k for k in new if k not in old]),
-            ("lost", [k for k in old if k not in new]),
-            ("resized", resized),
-        ):
+        for verb, keys in (("gained", gained), ("lost", lost), ("resized", resized)):
             if keys:
-                found.append(f"{part} {verb} {_abbreviate_keys(keys)}")
-    return found
+                differences.append(f"{part} {verb} {_abbreviate_keys(keys)}")
+    return differences
 
 
 def _abbreviate_keys(keys: Sequence[str]) -> str:

@@ -1,5 +1,6 @@
-"""Notices if a script changes a torch model after its last step, for example by loading other
-weights or replacing its head.
+"""Notices if a script changes a torch model after its last step.
+
+For example, it may load other weights or replace the model's head.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ class WeightsWatch:
         self._versions = [tensor._version for tensor in self._tensors]
 
     def changed_since_step(self) -> bool:
-        return [(id(tensor), tensor._version) for tensor in self._sample()] != list(
-            zip(map(id, self._tensors), self._versions, strict=True)
-        )
+        now = [(id(tensor), tensor._version) for tensor in self._sample()]
+        after_step = list(zip(map(id, self._tensors), self._versions, strict=True))
+        return now != after_step
 
     def copy_values(self) -> list[Any]:
         """Return the first values of at most one plain weight that trains.
@@ -37,25 +38,20 @@ class WeightsWatch:
         It does not wait for the device.
         """
         for tensor in reversed(self._tensors):
-            if (
-                type(tensor) is sys.modules["torch"].nn.Parameter
-                and tensor.requires_grad
-                and tensor.is_contiguous()
-            ):
+            is_plain = type(tensor) is sys.modules["torch"].nn.Parameter
+            if is_plain and tensor.requires_grad and tensor.is_contiguous():
                 return [_copy_start(tensor)] if tensor.untyped_storage().nbytes() else []
         return []
 
     def _sample(self) -> list[Any]:
-        ends = [
-            one
-            for module in self._modules
-            for found in [list(module.parameters())]
-            for one in found[:SAMPLED] + found[-SAMPLED:]
-        ]
+        ends = []
+        for module in self._modules:
+            parameters = list(module.parameters())
+            ends += parameters[:SAMPLED] + parameters[-SAMPLED:]
         return [
-            one
-            for one in ends
-            if not sys.modules["torch"].nn.parameter.is_lazy(one) and not one.is_inference()
+            tensor
+            for tensor in ends
+            if not sys.modules["torch"].nn.parameter.is_lazy(tensor) and not tensor.is_inference()
         ]
 
 
