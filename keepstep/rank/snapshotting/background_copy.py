@@ -1,5 +1,4 @@
-"""Decides whether a snapshot is copied during the next step, and makes the script's changes wait
-for that copy.
+"""Decides whether a snapshot is copied during the next step, and makes changes wait for that copy.
 
 The first copies are on probation: all values are summed in ``run.step``, and again before the next
 update. That finds a script that regularly changes them in between, however fast the copy was. Once
@@ -37,7 +36,7 @@ FAILED = (
 
 
 class BackgroundCopier:
-    """The ``Gate`` of one stage.
+    """Copies a stage's snapshots in a thread, and is their ``CopyGate``. A flight is one such copy.
 
     ``is_large``: its state is worth a copy in the background. ``problem`` says why copies block
     anyway.
@@ -61,9 +60,8 @@ class BackgroundCopier:
         self._streams: set[Any] = set()  # that have changed the tensors since the last flight
         self._holds: deque[tuple[Any, Any]] = deque(maxlen=64)  # events around the waits of streams
         self._hooks: ExitStack | None = None
-        # A signal handler may use ``.data``.
         self._process = os.getpid()
-        self._lock = threading.RLock()
+        self._lock = threading.RLock()  # reentrant, because a signal handler may use ``.data``
         self.before_change = STOPWATCH.timed(CHECKPOINT, self._before_change)
 
     def steady(self, parts: dict[str, Any], shape_changes: int) -> OptimizerTensors | None:
@@ -77,9 +75,8 @@ class BackgroundCopier:
         if self._threshold is None or self.problem or self._sized_for == shape_changes:
             return None
         owned = self._framework.steady(parts)
-        self.is_large = self.is_large or (
-            owned is not None and sum(tensor.nbytes for tensor in owned.tensors) >= self._threshold
-        )
+        if not self.is_large and owned is not None:
+            self.is_large = sum(tensor.nbytes for tensor in owned.tensors) >= self._threshold
         self._sized_for = None if self.is_large else shape_changes
         blocks = self._blocks_once
         self._blocks_once = False
@@ -119,7 +116,8 @@ class BackgroundCopier:
         streams = self._streams
         self._streams = set()
         for stream in streams:
-            if stream != (current := accelerator.current_stream(stream.device)):
+            current = accelerator.current_stream(stream.device)
+            if stream != current:
                 current.wait_stream(stream)
 
     def wait_for_copy(self) -> AsyncCopy | None:
@@ -136,14 +134,15 @@ class BackgroundCopier:
             self._blocks_once = True
         elif flight.error:
             self.problem = self.problem or FAILED.format(step=step, error=repr(flight.error))
-        self._holds += flight.download.holds.values() if flight.download else ()
+        if flight.download:
+            self._holds.extend(flight.download.holds.values())
         while self._holds and self._holds[0][1].query():
             begun, ended = self._holds.popleft()
             flight.stall_s += begun.elapsed_time(ended) / 1000
         return flight
 
     def close(self) -> None:
-        """Remove the hooks, and end the thread. A flight that was not landed gets little time."""
+        """Remove the hooks, and end the thread. A copy that still runs gets little time."""
         if self._thread and os.getpid() == self._process:
             self._thread.stop()
             if self.flight:
@@ -152,14 +151,18 @@ class BackgroundCopier:
                 self._thread.join()
         if self._hooks:
             self._hooks.close()
-        self.flight = self._thread = self._hooks = self._on_probation = None
+        self.flight = None
+        self._thread = None
+        self._hooks = None
+        self._on_probation = None
 
     # -- the gate. Any thread may call it, and a fork has no copy to wait for
 
     def _before_change(self) -> None:
         if self._hooks is None or os.getpid() != self._process:
             return
-        self._streams.update(() if self.problem else self._current_streams())
+        if not self.problem:
+            self._streams.update(self._current_streams())
         flight = self.flight
         if flight:
             flight.wait()
@@ -189,11 +192,13 @@ class BackgroundCopier:
                 return
             if self.flight:
                 self.flight.join()
+            step, guard = examined
             with suppress(RuntimeError):  # then the probation goes on
-                path = examined[1].change(self._current_streams())
+                path = guard.change(self._current_streams())
                 if path:
-                    self._changed(path, examined[0])
-                self._probation -= counts
+                    self._changed(path, step)
+                if counts:
+                    self._probation -= 1
 
     def _current_streams(self) -> list[Any]:
         return list(map(sys.modules["torch"].accelerator.current_stream, self._devices))

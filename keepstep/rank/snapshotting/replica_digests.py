@@ -40,7 +40,7 @@ _UNREADABLE = (*CAPTURE_ERRORS, PatchMismatch, RuntimeError, OSError)
 
 
 class ReplicaDigester:
-    """The replica of one stage."""
+    """Publishes the digests of this rank's replica during one stage."""
 
     def __init__(
         self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage
@@ -73,20 +73,19 @@ class ReplicaDigester:
 
         If the adapter has, replicas differ on purpose.
         """
-        self._exists = (
-            self._place.world_size > 1 and any(shared.values()) and not own.has_own_replica
-        )
+        has_peers = self._place.world_size > 1
+        self._exists = has_peers and any(shared.values()) and not own.has_own_replica
         if self._exists and self.separate_from is None and self._is_separation_ordered():
             self.separate_from = self._stage.job_steps
-        own.has_own_replica |= self.separate_from is not None
-        if (
-            not (self._exists or self._published)
-            and self._stage.stepped
-            and self._is_separation_ordered()
-        ):
+        if self.separate_from is not None:
+            own.has_own_replica = True
+        if self._exists or self._published:
+            return
+        if self._stage.stepped and self._is_separation_ordered():
             # The order was meant for an earlier stage, but all checkpoints wait for an answer.
             with contextlib.suppress(OSError):
-                self._announce({}, DigestOccasion.TRAINING, 0, self._stage.job_steps)
+                step = self._stage.job_steps
+                self._announce({}, DigestOccasion.TRAINING, fingerprinted=0, separate_from=step)
 
     def _is_separation_ordered(self) -> bool:
         return self._separation is not None and os.access(self._separation, os.F_OK)
@@ -99,18 +98,15 @@ class ReplicaDigester:
         Call it before the snapshot is complete.
         """
         begun = time.perf_counter()
-        is_announced = self.separate_from == (
-            self._published.separate_from if self._published else None
-        )
+        announced_from = self._published.separate_from if self._published else None
+        is_announced = self.separate_from == announced_from
         if self._exists and (may_be_stored or not is_announced):
             with contextlib.suppress(*_UNREADABLE):
                 self._publish(shared, is_edited=not is_regular and self._is_edited())
         return time.perf_counter() - begun
 
     def check_last_step(self) -> None:
-        """Publish a digest for the ordinary snapshot of the last step, if the state is still the
-        same.
-        """
+        """Publish a digest for the last step's ordinary snapshot, if the state is unchanged."""
         if self._exists and not (self._published and self._published.step == self._stage.job_steps):
             with contextlib.suppress(*_UNREADABLE):
                 if not (self._stage.next_step_has_begun() or self._is_edited()):
@@ -130,12 +126,8 @@ class ReplicaDigester:
             [(path.removeprefix("/"), array) for path, array in leaves]
         )
         arrays[OTHER_VALUES] = digest_bytes(json.dumps(skeleton).encode())
-        self._announce(
-            arrays,
-            DigestOccasion.EDITED if is_edited else self._find_occasion(),
-            fingerprinted,
-            self.separate_from,
-        )
+        occasion = DigestOccasion.EDITED if is_edited else self._find_occasion()
+        self._announce(arrays, occasion, fingerprinted, self.separate_from)
 
     def _announce(
         self,
@@ -155,15 +147,15 @@ class ReplicaDigester:
 
     def _find_occasion(self) -> DigestOccasion:
         steps = self._stage.steps
-        if (
-            steps <= EARLY_STEPS[-1] or self.separate_from is not None
-        ) and self._framework.ranks_may_drift(self._stage.parts):
+        is_early_or_separate = steps <= EARLY_STEPS[-1] or self.separate_from is not None
+        if is_early_or_separate and self._framework.ranks_may_drift(self._stage.parts):
             return DigestOccasion.LOCAL_STEPS
         return DigestOccasion.FIRST_STEPS if steps <= EARLY_STEPS[0] else DigestOccasion.TRAINING
 
     def _is_edited(self) -> bool:
-        """Scripts like to copy averaged weights into the model of rank 0 alone.
+        """Whether the script has changed the weights since the last step.
 
+        Scripts like to copy averaged weights into the model of rank 0 alone.
         They use ``.data``, whose changes torch does not count.
         """
         weights = self._stage.weights
@@ -181,28 +173,28 @@ def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], in
         for index, (_, array) in enumerate(filled)
         if is_torch_tensor(array) and not array.is_cpu
     }
-    found = fingerprint_tensors(on_devices) if on_devices else {}
+    fingerprints = fingerprint_tensors(on_devices) if on_devices else {}
     digests = {}
     for index, (path, array) in enumerate(filled):
-        digests[path] = (
-            digest_bytes(repr(found[index]).encode()) if index in found else _digest_on_host(array)
-        )
-    return digests, len(found)
+        if index in fingerprints:
+            digests[path] = digest_bytes(repr(fingerprints[index]).encode())
+        else:
+            digests[path] = _digest_on_host(array)
+    return digests, len(fingerprints)
 
 
 def _digest_on_host(array: Any) -> int:
     import numpy as np
 
-    # A view with an offset still has an address.
-    if is_torch_tensor(array) and not array.untyped_storage().nbytes():
-        raise ValueError(FREED)
-    if is_torch_tensor(array) and (data := host_bytes(array)):
-        return digest_bytes(data)
-    dense = (
-        array.detach().cpu().resolve_neg().contiguous()
-        if is_torch_tensor(array)
-        else np.ascontiguousarray(array)
-    )
+    if is_torch_tensor(array):
+        if not array.untyped_storage().nbytes():  # a view with an offset still has an address
+            raise ValueError(FREED)
+        data = host_bytes(array)
+        if data:
+            return digest_bytes(data)
+        dense = array.detach().cpu().resolve_neg().contiguous()
+    else:
+        dense = np.ascontiguousarray(array)
     data = host_bytes(dense)
     if not data:
         raise ValueError(FREED)

@@ -53,8 +53,9 @@ NO_SLOT = (
 
 @contextlib.contextmanager
 def _without_gc() -> Iterator[None]:
-    """A large state's tree has thousands of short-lived containers.
+    """Pause the garbage collector.
 
+    A large state's tree has thousands of short-lived containers.
     They would soon trigger a full collection, which takes far longer.
     """
     was_enabled = gc.isenabled()
@@ -72,8 +73,9 @@ NO_ROOM = ProtectionReport(
 
 
 class RepeatUnfinished(StateUnavailable):
-    """No trainer may go on after it.
+    """The script began another stage before it had repeated all steps.
 
+    No trainer may go on after it.
     Like any error of the script in a repeated step, it costs no restart budget.
     """
 
@@ -99,7 +101,8 @@ class StageSnapshotter:
         self.writer: SnapshotWriter | None = None
         self.interval = SnapshotInterval(environment.snapshot_every, agreed=agreement.common)
         # The job's steps of this stage's newest snapshot, and of its loop's newest.
-        self.newest_step = self.regular_step = 0
+        self.newest_step = 0
+        self.regular_step = 0
         self.overdue = False  # a snapshot was due while ranks were out of step
         self.is_optional = False  # training goes on if not even the first one fits
         self.is_guarded = False  # a trainer steps down if its state cannot be saved
@@ -110,10 +113,10 @@ class StageSnapshotter:
         self.background = BackgroundCopier(framework)
         self.verifier = ResumeVerifier(environment, framework, stage, reporter.status_page)
         self._replica = ReplicaDigester(environment, framework, stage)
-        self._start_s = 0.0  # that it took to start the copy in the background
+        self._start_s = 0.0  # how long it took to start the copy in the background
         # The first step after a restart that has kept the interval.
         self._resumed_at: int | None = None
-        # Of the newest state from before the restart; steps up to it are repeated on purpose.
+        # The step of the newest state before the restart. Steps up to it are repeated on purpose.
         self._reached_step = 0
         # The agent pins that state until all ranks have given their verdict.
         self._may_be_held = False
@@ -132,7 +135,8 @@ class StageSnapshotter:
         step = self._stage.job_steps
         assert environment.shm is not None
         if is_resumed and restore and restore.step == step:
-            step = self._reached_step = restore.newest_step or step
+            step = restore.newest_step or step
+            self._reached_step = step
             self._may_be_held = True
         elif restore and step < (restore.newest_step or 0):
             # A new writer would discard that step, from which the ranks now restart.
@@ -147,28 +151,30 @@ class StageSnapshotter:
         Rank 0 confirms it, because ranks may have saved different ones.
         """
         self._replica.resume(own)
-        if self.interval.auto and (every := own.attached.get(INTERVAL)):
-            self.interval.every, self._resumed_at = every, self._stage.job_steps + 1
+        every = own.attached.get(INTERVAL)
+        if self.interval.auto and every:
+            self.interval.every = every
+            self._resumed_at = self._stage.job_steps + 1
             self.overdue = True  # a new node's neighbor has nothing of it yet
 
     def agree_on_interval(self) -> None:
-        """Call it after each step."""
-        if self.interval.auto and self.writer is not None:
-            step = self._stage.job_steps
-            if is_decision_step(step) or step == self._resumed_at:
-                self._agreement.post_interval(step, self.interval.decide())
-            if step > LAG_STEPS and (
-                is_decision_step(step - LAG_STEPS) or step - LAG_STEPS == self._resumed_at
-            ):
-                self._undecided_step = step - LAG_STEPS
-            if self._undecided_step is not None and (
-                every := self._agreement.interval(self._undecided_step)
-            ):
+        """Keep an automatic interval the same on all ranks. Call it after each step."""
+        if not self.interval.auto or self.writer is None:
+            return
+        step = self._stage.job_steps
+        if is_decision_step(step) or step == self._resumed_at:
+            self._agreement.post_interval(step, self.interval.decide())
+        lagged_step = step - LAG_STEPS
+        if lagged_step > 0 and (is_decision_step(lagged_step) or lagged_step == self._resumed_at):
+            self._undecided_step = lagged_step
+        if self._undecided_step is not None:
+            every = self._agreement.interval(self._undecided_step)
+            if every:
                 self.interval.every = every
                 self._undecided_step = None
 
     def take_if_due(self) -> None:
-        """Call it after each step. Raises NoRoomForSnapshots."""
+        """Take a snapshot if one is due. Call it after each step. Raises NoRoomForSnapshots."""
         if self.writer is None:
             return
         if self.writer.has_removed_slots:
@@ -182,7 +188,8 @@ class StageSnapshotter:
         flight = self.background.flight
         # The snapshot from before the restart serves this stage.
         if step == self._reached_step == self.writer.newest:
-            self.newest_step = self.regular_step = step
+            self.newest_step = step
+            self.regular_step = step
             return
         if step < self._reached_step:
             return
@@ -190,64 +197,57 @@ class StageSnapshotter:
         if flight and (flight.has_ended or flight.draft.header.pinned):
             self.wait_for_copy()
         if not self.background.flight:
-            self.writer.tend(
-                (every is not None and -step % every <= PIN_LEAD)
-                or status_page.checkpoint_request >= step
-            )
+            is_checkpoint_near = every is not None and -step % every <= PIN_LEAD
+            self.writer.tend(is_checkpoint_near or status_page.checkpoint_request >= step)
         pin = (every is not None and step % every == 0) or status_page.checkpoint_request == step
         self.overdue = self.overdue or self.interval.due(step)
         pin = (pin or self._pin_overdue) and step != self._reached_step  # storage has that one
         self._pin_overdue = pin and stage.delays_snapshot
         if stage.delays_snapshot:
-            self.overdue |= self._agreement.stop_at == step
+            if self._agreement.stop_at == step:
+                self.overdue = True
             return
         verdict = self.writer.verdict()
         stops = self._agreement.stop_at == step
-        due = self.overdue or (
-            verdict is not None and is_behind(verdict, step, self.interval.every)
-        )
+        due = self.overdue
+        if not due and verdict is not None:
+            due = is_behind(verdict, step, self.interval.every)
         due = due or self._is_before_last(step, status_page.pause_request)
         # Ranks that do not wait for each other may be steps apart, and no step would be complete on
         # all. Then only pinned snapshots help.
-        due = (
-            due
-            and not self._framework.ranks_may_drift(stage.parts)
-            and not stage.feeds.may_clear_up()
-        )
+        if due and (self._framework.ranks_may_drift(stage.parts) or stage.feeds.may_clear_up()):
+            due = False
         if pin or stops or due:
-            self.overdue = False
-            is_staged = self._is_staged()
-            try:
-                self._take(pin or (stops and verdict is not None), is_regular=True, is_last=stops)
-            except NoRoomForSnapshots as error:
-                # By our own choice, which must not end the job.
-                has_grown = self._replica.separate_from is not None
-                if (
-                    self._environment.unprotected
-                    or has_grown
-                    or (self.is_optional and not self.newest_step)
-                ):
-                    self._give_up(error)
-                    publish_protection(self._environment, NO_ROOM)
-                    return
-                self.overdue = True
-                if not is_staged:
-                    raise
+            self._take_in_loop(pin or (stops and verdict is not None), is_last=stops)
+
+    def _take_in_loop(self, pin: bool, is_last: bool) -> None:
+        """Take a regular snapshot. Raises NoRoomForSnapshots, unless training may go on."""
+        self.overdue = False
+        is_staged = self._is_staged()
+        try:
+            self._take(pin, is_regular=True, is_last=is_last)
+        except NoRoomForSnapshots as error:
+            # Saving each replica was our own choice, which must not end the job.
+            has_grown = self._replica.separate_from is not None
+            is_dispensable = self.is_optional and not self.newest_step
+            if self._environment.unprotected or has_grown or is_dispensable:
+                self._give_up(error)
+                publish_protection(self._environment, NO_ROOM)
+                return
+            self.overdue = True
+            if not is_staged:
+                raise
 
     def _is_before_last(self, step: int, pause_step: int) -> bool:
-        """Whether the ranks stop after the next step, which their resume may repeat to verify
-        itself.
+        """Whether the ranks stop after the next step, which a resume may repeat to verify itself.
 
         This ignores earlier verdicts. They may differ between ranks, which would then overwrite
         their only common snapshot.
         """
         assert self.writer is not None
-        has_room = self.writer.newest > 0
-        return (
-            self._environment.verifies
-            and has_room
-            and step + 1 in (self._agreement.stop_at, pause_step)
-        )
+        has_capacity = self.writer.newest > 0
+        stops_next = step + 1 in (self._agreement.stop_at, pause_step)
+        return self._environment.verifies and has_capacity and stops_next
 
     def probe(self) -> None:
         """Raise what a snapshot would raise for a state that cannot be saved."""
@@ -266,7 +266,7 @@ class StageSnapshotter:
     def take(self, pin: bool, is_regular: bool = True, is_final: bool = False) -> None:
         """Take a snapshot after the last step before a pause or the end.
 
-        Without room, only warn: an error would save nothing.
+        If it does not fit, only warn: an error would save nothing.
 
         ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step.
         ``is_final``: no resume will repeat the step, so it must get a slot.
@@ -275,7 +275,7 @@ class StageSnapshotter:
         step = self._stage.job_steps
         assert writer is not None
         self.wait_for_copy()
-        # Elsewhere, a long wait would count as a hang.
+        # In any other phase, a long wait would count as a hang.
         if self._reporter.current_phase is RankPhase.SAVE and not is_final:
             writer.await_slot(self._reached_step)
         try:
@@ -303,11 +303,8 @@ class StageSnapshotter:
 
         Call ``wait_for_copy`` first.
         """
-        if (
-            self.writer is not None
-            and self.writer.newest == self._stage.job_steps
-            and self._stage.stepped
-        ):
+        is_saved = self.writer is not None and self.writer.newest == self._stage.job_steps
+        if is_saved and self._stage.stepped:
             self._replica.check_last_step()
 
     def _give_up(self, error: NoRoomForSnapshots) -> None:
@@ -320,28 +317,29 @@ class StageSnapshotter:
         self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
 
     def wait_for_copy(self) -> None:
-        """Wait for the copy in the background, if there is one, and undo a cleaning.
+        """Wait for the copy in the background, if there is one, and recreate removed slots.
 
         Only then is ``writer`` up to date.
         """
         flight = self.background.wait_for_copy()
         if flight:
             assert self.writer is not None
-            if self.writer.newest == (step := flight.draft.header.step):
-                self.newest_step = self.regular_step = step
-            else:
-                # Scripts like to swap their weights for an evaluation just when a checkpoint is
-                # due.
-                self._pin_overdue |= flight.draft.header.pinned
+            step = flight.draft.header.step
+            if self.writer.newest == step:
+                self.newest_step = step
+                self.regular_step = step
+            elif flight.draft.header.pinned:
+                # Scripts like to swap weights for an evaluation just when a checkpoint is due.
+                self._pin_overdue = True
             if flight.download:
                 self.interval.observe_backlog(flight.backlog_s)
             if self.background.is_typical and not flight.draft.cold:
                 self.interval.observe_stall(self._start_s + flight.stall_s)
         if self.writer is not None:
             self.writer.recreate_slots()
-        self._say_why_copies_block()
+        self._warn_if_copies_block()
 
-    def _say_why_copies_block(self) -> None:
+    def _warn_if_copies_block(self) -> None:
         if self.background.problem:
             self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "blocking", self.background.problem)
 
@@ -368,7 +366,7 @@ class StageSnapshotter:
             )
         begun = time.perf_counter()
         owned = None if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
-        self._say_why_copies_block()
+        self._warn_if_copies_block()
         if owned and self._start(pin, owned, begun):
             return
         if self._reporter.queue:
@@ -379,9 +377,9 @@ class StageSnapshotter:
         self._save(pin, is_regular, is_last)
 
     def _await_release(self, writer: SnapshotWriter) -> None:
-        """A rank pins one step at a time, so the held one would cost this checkpoint.
+        """Wait once for the held step, if the agent is about to release it.
 
-        Wait once, if it is about to be released.
+        A rank pins one step at a time, so the held one would cost this checkpoint.
         """
         shm = self._environment.shm
         place = self._environment.place
@@ -399,7 +397,8 @@ class StageSnapshotter:
         assert self._reporter.queue is not None
         begun = time.perf_counter()
         self._reporter.queue.drain()
-        self.interval.observe_backlog(waited := time.perf_counter() - begun)
+        waited = time.perf_counter() - begun
+        self.interval.observe_backlog(waited)
         return waited
 
     @partial(STOPWATCH.timed, CHECKPOINT)
@@ -412,7 +411,7 @@ class StageSnapshotter:
         assert writer is not None
         assert metrics is not None
         shared, own = self._capture()
-        with self._room():
+        with self._require_capacity():
             draft = writer.draft(
                 step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True
             )
@@ -421,11 +420,8 @@ class StageSnapshotter:
         if draft is None:
             return False
         begun += self._replica.check_snapshot(shared, draft.header.pinned)
-        if not self.background.start(
-            draft,
-            owned,
-            partial(_commit, writer, draft, metrics, self.verifier, own.nonfinite_since),
-        ):
+        commit = partial(_commit, writer, draft, metrics, self.verifier, own.nonfinite_since)
+        if not self.background.start(draft, owned, commit):
             return False
         self._start_s = time.perf_counter() - begun
         self._check(shared, own)
@@ -439,7 +435,7 @@ class StageSnapshotter:
         begun = time.perf_counter()
         assert writer is not None
         shared, own = self._capture()
-        with self._room():
+        with self._require_capacity():
             draft = writer.draft(
                 stage.job_steps,
                 *self._stages.pack(shared, own, stage.steps),
@@ -447,22 +443,21 @@ class StageSnapshotter:
                 self.background.is_large,
             )
             if draft:
-                begun += self._replica.check_snapshot(
-                    shared, draft.header.pinned or is_last, is_regular
-                )
+                may_be_stored = draft.header.pinned or is_last
+                begun += self._replica.check_snapshot(shared, may_be_stored, is_regular)
             written = draft and writer.copy(draft)
         if written is not None:
             self.newest_step = stage.job_steps
-            self.regular_step = stage.job_steps if is_regular else self.regular_step
+            if is_regular:
+                self.regular_step = stage.job_steps
             if not written.cold:
                 self.interval.observe_stall(time.perf_counter() - begun)
         self._check(shared, own)
 
     def _capture(self) -> tuple[dict[str, Any], RankLocalState]:
         shared, own = self._stage.capture()
-        own.nonfinite_since = (
-            self._reporter.metrics.nonfinite_since if self._reporter.metrics else 0
-        )
+        metrics = self._reporter.metrics
+        own.nonfinite_since = metrics.nonfinite_since if metrics else 0
         self.verifier.mark_snapshot(own)
         self._replica.mark_snapshot(shared, own)
         if self.interval.auto:
@@ -483,18 +478,15 @@ class StageSnapshotter:
             if self._reporter.tracer:
                 self._reporter.tracer.state_changed(*self._stages.pack(shared, own, stage.steps))
         if writer.limit < self._slots:
-            slots = self._slots = writer.limit
-            self._reporter.warn(
-                EventReason.SNAPSHOTS_DEGRADED,
-                str(slots),
-                shortage_warning(slots, writer.size, shm),
-            )
-        # Otherwise the script has left its loop.
+            self._slots = writer.limit
+            text = shortage_warning(self._slots, writer.size, shm)
+            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, str(self._slots), text)
+        # In any other phase, the script has left its loop.
         if stage.watch and self._reporter.current_phase is RankPhase.STEP:
             stage.watch.look_if_due(stage.steps, stage.parts, (shared, own))
 
     @contextlib.contextmanager
-    def _room(self) -> Iterator[None]:
+    def _require_capacity(self) -> Iterator[None]:
         """Raise NoRoomForSnapshots if the writer finds no memory."""
         writer = self.writer
         shm = self._environment.shm

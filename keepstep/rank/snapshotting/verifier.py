@@ -75,7 +75,7 @@ class _BaseSample:
 
 
 class ResumeVerifier:
-    """Serves one stage, and does nothing before ``begin``.
+    """Verifies that one stage resumes exactly. It does nothing before ``begin``.
 
     ``sample_seconds``: what the newest sample has cost.
     """
@@ -92,7 +92,8 @@ class ResumeVerifier:
         self._stage = stage
         self._place = environment.place
         self._job = os.environ.get("KEEPSTEP_JOB_ID", "")
-        self._is_active = self._has_stepped = False
+        self._is_active = False
+        self._has_stepped = False
         self._origin: dict[str, Any] = {}  # of the restored state
         self._last: Verification | None = None
         self._expected: SketchFile | None = None  # of the step that will be repeated
@@ -106,16 +107,18 @@ class ResumeVerifier:
         self._lock = threading.RLock()  # the thread of a background copy stores sketches too
         self._slots = [0] * RANK_SLOTS  # the base step in each
         self._pinned_step = 0
-        self._step_seconds = self.sample_seconds = 0.0
+        self._step_seconds = 0.0
+        self.sample_seconds = 0.0
         self._status_page = status_page
         self._nan_watch = NanWatch()
         self._unchecked: deque[tuple[int, LateSample]] = deque()  # for NaN, with their steps
-        # Since which the stage before was NaN, until this one has sound weights.
+        # The step since which the previous stage was NaN. 0 once this one has valid weights.
         self._earlier_nan_step = 0
 
     def begin(self, restored: RankLocalState | None) -> None:
-        """Ranks with roles train asynchronously, so no step can be repeated.
+        """Start to verify, unless this rank has a role or runs a trial.
 
+        Ranks with roles train asynchronously, so no step can be repeated.
         A trial makes its own comparison, or measures.
         """
         self._is_active = (
@@ -130,11 +133,12 @@ class ResumeVerifier:
         self._inherit_nan()
 
     def _inherit_nan(self) -> None:
-        """A snapshot knows since when it is NaN, because its coordinator may be lost before it
-        rolls back.
+        """Take over the step since which the weights are NaN.
+
+        A snapshot records it, because its coordinator may be lost before it rolls back.
         """
         self._earlier_nan_step = self._nan_since
-        # Else a later stage has followed.
+        # False if a later stage has followed.
         is_newest = self._origin.get("nan_until") == self._stage.job_steps
         if self._status_page and is_newest and self._origin.get("job") == self._job:
             self._status_page.mark_weights(self._origin["nan_since"], is_ruined=True)
@@ -158,7 +162,7 @@ class ResumeVerifier:
             )
 
     def forget_selections(self) -> None:
-        """Call it when the state has another structure."""
+        """Choose the sampled leaves again. Call it when the state has another structure."""
         self._selections = {}
 
     # -- recording
@@ -173,7 +177,8 @@ class ResumeVerifier:
         base = self._base
         self._newest = None
         self._step_seconds = seconds
-        follows_snapshot = step == base.step + 1 if base else step > 1 and not self._has_stepped
+        follows_restore = step > 1 and not self._has_stepped
+        follows_snapshot = (step == base.step + 1) if base else follows_restore
         self._is_in_lockstep = follows_snapshot or self._place.world_size == 1
         if follows_snapshot or self._nan_since:  # the script may restore its weights in any step
             self._take_sample(metrics)
@@ -183,7 +188,7 @@ class ResumeVerifier:
             self._find_expected()
         if self._expected is not None and self._expected.header.step == step:
             self._compare(self._expected, self._take_sample(metrics))
-        # The next update may be many steps away.
+        # The next update may be many steps away, so sample after 1, 2, 4, ... steps.
         if base and not base.has_sketch and (step - base.step).bit_count() == 1:
             self._arriving.append((base, step, self._take_sample(metrics)))
         self.store_sketches()
@@ -213,11 +218,12 @@ class ResumeVerifier:
         if self._environment.role is not None or self._environment.trial is not None:
             return
         if not (self._is_active and self._is_in_lockstep):
-            self._newest, self._is_in_lockstep = None, self._is_active
+            self._newest = None
+            self._is_in_lockstep = self._is_active
         self._take_sample({})
 
     def store_sketches(self) -> None:
-        """Store those whose values have arrived. Any thread may call it."""
+        """Store the sketches whose values have arrived. Any thread may call it."""
         with self._lock:
             self._check_weights()
             while self._arriving and self._arriving[0][2].has_arrived():
@@ -252,12 +258,13 @@ class ResumeVerifier:
     def _write(self, sketch: SketchFile, kept_steps: Collection[int]) -> None:
         assert self._environment.shm is not None
         base_step = sketch.header.base_step
-        slot = self._slots.index(
-            min(
-                self._slots,
-                key=lambda step: (step != base_step, step > 0 and step in kept_steps, step),
-            )
-        )
+
+        def keep_priority(step: int) -> tuple[bool, bool, int]:
+            """Overwrite the same step first, then the oldest one that need not be kept."""
+            is_kept = step > 0 and step in kept_steps
+            return step != base_step, is_kept, step
+
+        slot = self._slots.index(min(self._slots, key=keep_priority))
         self._slots[slot] = base_step
         with contextlib.suppress(OSError):  # then the resume says that it has no sketch
             write_sketch(self._environment.shm, self._place.rank, slot, sketch)
@@ -269,10 +276,8 @@ class ResumeVerifier:
                 self._newest = LateSample([*self._select_leaves(), *_select_hints(metrics)])
             except Exception as error:
                 # A part's own code may raise anything, and the next snapshot reports what matters.
-                self._newest, self._problem = (
-                    LateSample(()),
-                    f"KeepStep cannot sample the state ({type(error).__name__})",
-                )
+                self._newest = LateSample(())
+                self._problem = f"KeepStep cannot sample the state ({type(error).__name__})"
                 self.forget_selections()
             self._unchecked.append((self._stage.job_steps, self._newest))
             self.sample_seconds = time.perf_counter() - begun
@@ -280,29 +285,24 @@ class ResumeVerifier:
 
     def _select_leaves(self) -> SelectedLeaves:
         for name, part in self._stage.parts.items():
-            if name in self._stage.unsampled_parts or isinstance_by_name(
-                part, "torch.utils.data.DataLoader"
-            ):  # reading its state may start an epoch
+            if name in self._stage.unsampled_parts:
                 continue
+            if isinstance_by_name(part, "torch.utils.data.DataLoader"):
+                continue  # reading its state may start an epoch
             if name not in self._selections:
-                self._selections[name] = (
-                    self._framework.choose_samples(name, part) or select_from_state
-                )
-            if (
-                self._selections[name] is select_from_state
-                and hasattr(part, "state_dict")
-                and not self._is_in_lockstep
-            ):
+                chosen = self._framework.choose_samples(name, part)
+                self._selections[name] = chosen or select_from_state
+            select = self._selections[name]
+            calls_state_dict = select is select_from_state and hasattr(part, "state_dict")
+            if calls_state_dict and not self._is_in_lockstep:
                 continue
-            for path, kind, leaf in self._selections[name](part):
+            for path, kind, leaf in select(part):
                 yield name + path, kind, leaf
 
     # -- comparing
 
     def _survey_slots(self) -> None:
-        """Take over the sketches of earlier generations, except those of steps that this one makes
-        again.
-        """
+        """Take over the sketches of earlier generations, except for steps that this one repeats."""
         shm = self._environment.shm
         rank = self._place.rank
         assert shm is not None
@@ -323,21 +323,20 @@ class ResumeVerifier:
         shm = self._environment.shm
         restore = self._environment.restore
         assert shm is not None
-        # Of an earlier stage.
+        # An earlier stage may have given the verdict.
         if restore is None or read_verdict(shm, self._place.rank, self._place.generation):
             return
         sketch = read_sketches(shm, self._place.rank).get(self._stage.job_steps - 1)
         obstacle = self._find_obstacle(sketch, restore.world_size)
         if obstacle:
-            self._publish(Verification.UNVERIFIED, None, obstacle)
+            self._publish(Verification.UNVERIFIED, step=None, detail=obstacle)
         else:
             self._expected = sketch
 
     def _find_obstacle(self, sketch: SketchFile | None, saved_world_size: int | None) -> str | None:
         """Return why there is nothing to compare."""
-        if saved_world_size is not None or (
-            sketch and sketch.header.world_size != self._place.world_size
-        ):
+        sketch_has_other_size = sketch and sketch.header.world_size != self._place.world_size
+        if saved_world_size is not None or sketch_has_other_size:
             return "The number of ranks has changed, so no step can have the same result"
         names = self._stage.settings.changed_names
         if names:
@@ -364,19 +363,16 @@ class ResumeVerifier:
         updates = self._framework.count_device_updates()
         try:
             before, rest = unpack_sample(sketch.body)
-            verification, detail, _ = compare_step(
-                before, unpack_sample(rest)[0], repeated.wait(), updates
-            )
+            after, _ = unpack_sample(rest)
+            verification, detail, _ = compare_step(before, after, repeated.wait(), updates)
         except (ValueError, TypeError, LookupError):
             verification = Verification.UNVERIFIED
             detail = "has a sketch that cannot be read"
         if verification is not Verification.UNVERIFIED or self._last is None:
             self._last = verification
+            header = replace(sketch.header, last_verification=verification)
             with self._lock:
-                self._write(
-                    replace(sketch, header=replace(sketch.header, last_verification=verification)),
-                    (),
-                )
+                self._write(replace(sketch, header=header), kept_steps=())
         self._publish(verification, step, f"Step {step} {detail}")
 
     def _publish(self, verification: Verification, step: int | None, detail: str) -> None:
