@@ -43,8 +43,10 @@ RIVAL = ProtectionReport(
     "Several trainings run at the same time, and only one gets snapshots",
     "Run them in turn, or use a sweep",
 )
-# locks. Each has one byte per generation in the claim file.
-_RANK, _UNASKED, _FIRST_COMMAND = range(3)
+# The numbers of the locks. Each has one byte per generation in the claim file.
+_RANK = 0
+_UNASKED = 1
+_FIRST_COMMAND = 2
 _GENERATION_BITS = 24
 _COMMAND_DIGITS = 9
 _holder: int | None = None  # pid; a fork inherits the file, but not the lock
@@ -89,11 +91,8 @@ def holds_claim() -> bool:
 
 def is_worker() -> bool:
     """Whether this is a worker of multiprocessing that trains by itself, without a claim."""
-    return (
-        multiprocessing.parent_process() is not None
-        and not holds_claim()
-        and _process_group() is None
-    )
+    is_child = multiprocessing.parent_process() is not None
+    return is_child and not holds_claim() and _process_group() is None
 
 
 def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
@@ -112,12 +111,8 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
             "This training runs in a worker of multiprocessing",
             "Train in the main process",
         )
-    with (
-        contextlib.suppress(OSError),
-        contextlib.closing(
-            StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
-        ) as page,
-    ):
+    path = NodeFiles(environment.shm).status_page(environment.place.rank)
+    with contextlib.suppress(OSError), contextlib.closing(StatusPage.open(path)) as page:
         if os.getpid() in list_descendants(page.read().thread):
             return ProtectionReport(
                 ProtectionLevel.NONE,
@@ -134,38 +129,38 @@ def refuse_launcher(environment: RankConfig, message: str) -> NoReturn:
     processes.
     """
     assert environment.shm is not None
+    files = NodeFiles(environment.shm)
     with contextlib.suppress(OSError, ValueError):
-        status_page = StatusPage.open(
-            NodeFiles(environment.shm).status_page(environment.place.rank)
-        )
+        status_page = StatusPage.open(files.status_page(environment.place.rank))
         if status_page.read().failed_at is None:
             report = ErrorReport(
                 NestedLauncher.__name__, message, message, os.path.basename(sys.argv[0])
             )
-            write_error(NodeFiles(environment.shm).error(environment.place.rank), report)
+            write_error(files.error(environment.place.rank), report)
             status_page.failed()
     raise NestedLauncher(message)
 
 
 def has_joined() -> bool:
     """Whether this process has called ``keepstep.start`` or joined a process group."""
-    jax_has = getattr(sys.modules.get("keepstep.frameworks.jax.distributed"), "has_joined", bool)()
-    return _has_started or _process_group() is not None or bool(jax_has)
+    jax_distributed = sys.modules.get("keepstep.frameworks.jax.distributed")
+    jax_has_joined = getattr(jax_distributed, "has_joined", lambda: False)()
+    return _has_started or _process_group() is not None or bool(jax_has_joined)
 
 
 def find_rank_mismatch(
     place: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None
 ) -> ProtectionReport | None:
-    """Return a report if this process believes to have another rank than KeepStep gave it, else
-    None.
+    """Return a report if this process assumes another rank than KeepStep gave it, else None.
 
     ``group`` is the (rank, world size) of a process group that the script has already joined.
     LOCAL_RANK alone proves nothing, because a script may set it itself.
     """
-    rank, world_size = group or (
-        _number(env, "RANK", place.rank),
-        _number(env, "WORLD_SIZE", place.world_size),
-    )
+    if group:
+        rank, world_size = group
+    else:
+        rank = _number(env, "RANK", place.rank)
+        world_size = _number(env, "WORLD_SIZE", place.world_size)
     per_node = _number(env, "LOCAL_WORLD_SIZE", place.local_world_size)
     if (rank, world_size, per_node) == (place.rank, place.world_size, place.local_world_size):
         return None
@@ -195,9 +190,9 @@ def _number(env: Mapping[str, str], name: str, default: int) -> int:
 
 
 def _lock(environment: RankConfig, number: int, is_shared: bool = False) -> bool:
-    """Return False if another running process of this rank and generation has that lock.
+    """Take a lock that lasts until this process ends.
 
-    It ends with the process.
+    Return False if another running process of this rank and generation has it.
     """
     import fcntl  # Windows lacks it, and only jobs get here
 
@@ -213,5 +208,5 @@ def _lock(environment: RankConfig, number: int, is_shared: bool = False) -> bool
 
 @cache
 def _open_once(path: Path) -> int:
-    """Closing any descriptor of the file would end all locks of this process."""
+    """Open the file for good: closing any of its descriptors ends all locks of this process."""
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -40,9 +40,8 @@ def claim_for_trainer(environment: RankConfig) -> bool:
         _leave_mark(_TWIN, key.command)
     if _wait_with_state(environment, key):
         return True
-    is_reserved = bool(_read_pending(environment)) and (
-        has_secondary_trainings() or _runs_beside_same_program()
-    )
+    has_pending_stages = bool(_read_pending(environment))
+    is_reserved = has_pending_stages and (has_secondary_trainings() or _runs_beside_same_program())
     if is_reserved or is_secondary_training() or not claim_unasked(environment):
         mark_secondary_training()
         return False
@@ -67,9 +66,9 @@ def _wait_with_state(environment: RankConfig, key: StageKey) -> bool:
 
 
 def _is_own(key: StageKey, saved: StageKey) -> bool:
-    return key.command == saved.command and (
-        key.details == saved.details or not _has_mark(_TWIN, key.command)
-    )
+    if key.command != saved.command:
+        return False
+    return key.details == saved.details or not _has_mark(_TWIN, key.command)
 
 
 def _read_pending(environment: RankConfig) -> list[StageKey]:
@@ -86,14 +85,14 @@ def _runs_beside_same_program() -> bool:
 
     Marks are missing in a retry, and after an early failure.
     """
-    own = os.getpid()
-    below = list_descendants(os.getpid())
-    others = (
+    own_pid = os.getpid()
+    descendants = list_descendants(own_pid)
+    unrelated_pids = (
         pid
         for pid in list_descendants(os.getsid(0))
-        if pid != own and pid not in below and own not in list_descendants(pid)
+        if pid != own_pid and pid not in descendants and own_pid not in list_descendants(pid)
     )
-    return read_program(own) in map(read_program, others)
+    return read_program(own_pid) in map(read_program, unrelated_pids)
 
 
 def mark_secondary_training() -> None:
@@ -109,11 +108,9 @@ def has_secondary_trainings() -> bool:
 
 
 def is_secondary_training() -> bool:
-    return (
-        not holds_claim()
-        and has_secondary_trainings()
-        and _has_mark(_RIVAL, find_caller().key.command)
-    )
+    if holds_claim():
+        return False
+    return has_secondary_trainings() and _has_mark(_RIVAL, find_caller().key.command)
 
 
 def has_twin() -> bool:
@@ -122,8 +119,7 @@ def has_twin() -> bool:
 
 
 def find_records_folder() -> Path | None:
-    """Return the folder in which trainings without snapshots leave word for later starts of this
-    job.
+    """Return the folder where trainings without snapshots leave records for this job's restarts.
 
     None outside of a job.
     """

@@ -1,5 +1,4 @@
-"""What stands behind a ``Run``: it begins and ends stages, pauses, and saves the last step when the
-script ends.
+"""The machinery behind a ``Run``.
 
 Scripts never see it. The callbacks for Keras, Lightning and Transformers reach it as
 ``run._session``.
@@ -50,13 +49,17 @@ END_NOT_SAVED = (
 
 
 class RankSession:
-    """Each stage gets a new ``stage`` and new ``snapshots``, so don't keep them."""
+    """Begins and ends a rank's stages, pauses it, and saves the last step when the script ends.
+
+    Each stage gets a new ``stage`` and new ``snapshots``, so don't keep them.
+    """
 
     def __init__(self, environment: RankConfig, framework: FrameworkAdapter) -> None:
         place = environment.place
         self.environment = environment
         self.framework = framework
-        self.reporter = reporter = RankReporter(environment)
+        reporter = RankReporter(environment)
+        self.reporter = reporter
         self.warn = reporter.warn
         started_at = reporter.earlier.started_at if reporter.earlier else 0.0
         self.stages = StageSequence.take_over_or_exit(
@@ -71,11 +74,12 @@ class RankSession:
         self.stop = StopHandler(
             self.agreement, is_alone=place.world_size == 1 or framework.store is None
         )
-        # A trainer's callback has started it, and the script has not called keepstep.start.
+        # True if a trainer's callback started the run, and the script never called keepstep.start.
         self.is_unasked = False
-        self._failed = self._has_ended_stage = self._has_left_trainer = self._expects_plain_loop = (
-            False
-        )
+        self._failed = False
+        self._has_ended_stage = False
+        self._has_left_trainer = False
+        self._expects_plain_loop = False
         self._new_stage(self.stages.job_steps)
         reporter.begin(framework, self.stages.job_steps, lambda: self.stage.parts)
 
@@ -101,30 +105,34 @@ class RankSession:
             saved = stage.load(parts, elastic, environment.place.rank)
             if environment.shm:
                 self.snapshots.open_writer(is_resumed=saved is not None)
-                self.snapshots.is_optional = self.is_unasked and not (
-                    environment.restore or environment.trial or self.stages.has_others
-                )
+                needs_snapshots = environment.restore or environment.trial or self.stages.has_others
+                self.snapshots.is_optional = self.is_unasked and not needs_snapshots
                 stage.watch_script(environment.place.world_size)
                 self.snapshots.verifier.begin(saved.own if saved else None)
                 if saved:
                     self.snapshots.resume(saved.own)
-        if (
-            self.reporter.status_page
-            and stage.elastic
-            and (problem := find_indivisible_part(stage.parts))
-        ):
-            self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
-            stage.elastic = False
-        if self.reporter.status_page and stage.elastic and (problem := self.framework.fixed_size()):
-            self.warn(EventReason.RESIZE_REFUSED, "", FIXED_SHARDS.format(problem=problem))
-            stage.elastic = False
+        if self.reporter.status_page and stage.elastic:
+            refusal = self._find_resize_refusal()
+            if refusal:
+                self.warn(EventReason.RESIZE_REFUSED, "", refusal)
+                stage.elastic = False
         if not self.stages.is_replayed:
             self.reporter.restored(stage.elastic)
-        # A rival's level stays.
+        # The protection level that a rival has published stays.
         if environment.shm and (has_secondary_trainings() or withdraw_protection(environment)):
             stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
         stage.step_ended = time.perf_counter()
         return environment.restore.source if saved and environment.restore else Source.NONE
+
+    def _find_resize_refusal(self) -> str | None:
+        """Return why the stage cannot resume with another number of ranks. None if it can."""
+        problem = find_indivisible_part(self.stage.parts)
+        if problem:
+            return KEEPS_SIZE.format(problem=problem)
+        problem = self.framework.fixed_size()
+        if problem:
+            return FIXED_SHARDS.format(problem=problem)
+        return None
 
     def first_step(self) -> None:
         """Note that the stage trains in this process.
@@ -133,8 +141,8 @@ class RankSession:
         """
         stage = self.stage
         self.take_script()
-        # Their restored state is about to be freed.
-        self.snapshots.overdue |= self.stages.has_others
+        if self.stages.has_others:  # their restored state is about to be freed
+            self.snapshots.overdue = True
         stage.first_step()
         self.reporter.first_step(self.framework)
         if stage.restored:
@@ -186,8 +194,9 @@ class RankSession:
         self.reporter.set_phase(RankPhase.START)
 
     def release_script(self) -> None:
-        """Let the script train as if it had never called ``keepstep.start``, until it restores or
-        reports a step.
+        """Let the script train as if it had never called ``keepstep.start``.
+
+        That lasts until it restores or reports a step.
         """
         self.end_stage()
         if self.stop.requested:
@@ -199,9 +208,7 @@ class RankSession:
             counting.count_steps()
 
     def release_parts(self) -> None:
-        """End the stage of a trainer that has finished, so that the script can free its model and
-        optimizer.
-        """
+        """End a finished trainer's stage, so that the script can free its model and optimizer."""
         if self.stage.stepped and self.snapshots.writer is not None:
             self.snapshots.wait_for_copy()
             self.snapshots.pin_newest()
@@ -211,32 +218,29 @@ class RankSession:
         self.framework.release_parts()
 
     def leave_trainer(self) -> None:
-        """Raises SystemExit if SIGTERM came too late for the trainer's loop."""
+        """Note that a trainer has returned to the script.
+
+        Raises SystemExit if SIGTERM came too late for the trainer's loop.
+        """
         if self.is_unasked and self.reporter.status_page:
             self._has_left_trainer = True
             self.reporter.status_page.leave_trainer()
             if self.stop.requested and self.stop.is_watched:
                 raise SystemExit(0)
-        # Else the trainer is part of the script's own stage.
+        # Any other trainer is part of the script's own stage.
         if self.is_unasked or "data_position" in self.stage.parts:
             self.expect_plain_loop()
 
     def expect_plain_loop(self) -> None:
-        """Step down if an optimizer trains between the stage that has just finished and the next
-        one.
-        """
+        """Step down if an optimizer trains between the finished stage and the next one."""
         counting = sys.modules.get(COUNTING)
-        if (
-            counting
-            and self.reporter.status_page
-            and self.stop.is_watched
-            and (self.stage.restored or self._has_ended_stage)
-        ):
+        follows_stage = self.stage.restored or self._has_ended_stage
+        if counting and self.reporter.status_page and self.stop.is_watched and follows_stage:
             self._expects_plain_loop = True
             counting.count_steps(partial(self._notice_update, self.stage.job_steps, set()))
 
     def _notice_update(self, last_step: int, updated: set[int], optimizer: object) -> None:
-        """Raises ProtectionTooLow.
+        """Step down if this update belongs to a plain loop. Raises ProtectionTooLow.
 
         ``updated``: ids of the optimizers that have made an update since ``last_step``.
         """
@@ -269,9 +273,9 @@ class RankSession:
 
         It may not if it has failed to load its saved state.
         """
-        if isinstance(error, StateUnavailable) or (
-            isinstance(error, NoRoomForSnapshots) and not self.is_unasked
-        ):
+        if isinstance(error, StateUnavailable):
+            return False
+        if isinstance(error, NoRoomForSnapshots) and not self.is_unasked:
             return False
         # A study must show the error.
         if self.environment.trial and (self.environment.restore or self.snapshots.newest_step):
@@ -300,18 +304,17 @@ class RankSession:
         if self.stop.requested and self.reporter.status_page:
             self.reporter.status_page.mark_terminated()
         agreed = self._close_writer()
-        if self.snapshots.is_guarded and (
-            abandonment := self.agreement.abandonment(self.stages.begun)
-        ):
-            # Another rank has, after the last snapshot of this one.
-            self.stages.abandon(*abandonment, agreed)
-            return
+        if self.snapshots.is_guarded:
+            abandonment = self.agreement.abandonment(self.stages.begun)
+            if abandonment:  # by another rank, after the last snapshot of this one
+                self.stages.abandon(*abandonment, agreed)
+                return
         regular = self.snapshots.regular_step
         last = regular if self.stage.weights.changed_since_step() else self.snapshots.newest_step
         self.stages.end(self.stage.job_steps, regular, last, self.stop.requested, agreed)
 
     def _close_writer(self) -> int | None:
-        """Return its ``agreed_step``."""
+        """Close the snapshot writer, if there is one, and return its ``agreed_step``."""
         self.snapshots.background.close()
         writer = self.snapshots.writer
         self.snapshots.writer = None
@@ -333,12 +336,9 @@ class RankSession:
             return
         if writer is not None:
             self.snapshots.wait_for_copy()
-            # Gradients of an open accumulation window cannot be divided among another number of
-            # ranks.
-            if (
-                self.framework.capture(stage.parts)[1].window
-                and stage.job_steps < requested_step + LONGEST_WINDOW
-            ):
+            has_open_window = bool(self.framework.capture(stage.parts)[1].window)
+            # Its accumulated gradients cannot be divided among another number of ranks.
+            if has_open_window and stage.job_steps < requested_step + LONGEST_WINDOW:
                 return
             if writer.newest < stage.job_steps:
                 self.snapshots.take(pin=True)
@@ -360,12 +360,8 @@ class RankSession:
         self.snapshots.wait_for_copy()
         if stage.delays_snapshot and (is_regular or self.stop.requested):
             return
-        if (
-            writer is not None
-            and writer.newest < stage.job_steps
-            and not self.stages.is_replayed
-            and self._between_steps()
-        ):
+        is_unsaved = writer is not None and writer.newest < stage.job_steps
+        if is_unsaved and not self.stages.is_replayed and self._between_steps():
             with self.reporter.phase(RankPhase.SAVE):
                 self._take_last(is_regular)
 
@@ -403,11 +399,8 @@ class RankSession:
                 # NaN in the last steps decides where a restart resumes.
                 self.reporter.metrics.salvage()
             self.snapshots.background.close()
-            if (
-                self.stages.is_automatic
-                and self.stage.restored
-                and self.environment.place.world_size == 1
-            ):
+            is_only_rank = self.environment.place.world_size == 1
+            if self.stages.is_automatic and self.stage.restored and is_only_rank:
                 self._leave_failed_trial()
             return
         self.reporter.settle_metrics()
@@ -428,11 +421,8 @@ class RankSession:
             return
         newest = self.snapshots.writer.newest
         self.stages.note_failure()
-        self.stages.abandon(
-            self.stage.job_steps,
-            newest if newest > self.stages.job_steps else 0,
-            self._close_writer(),
-        )
+        snapshot = newest if newest > self.stages.job_steps else 0
+        self.stages.abandon(self.stage.job_steps, snapshot, self._close_writer())
         if self.reporter.status_page:
             self.reporter.status_page.leave_trainer()
 
@@ -473,4 +463,6 @@ class RankSession:
 
     def _forget_in_child(self) -> None:
         atexit.unregister(self.finish)
-        self.reporter.status_page = self.reporter.tracer = self.snapshots.writer = None
+        self.reporter.status_page = None
+        self.reporter.tracer = None
+        self.snapshots.writer = None

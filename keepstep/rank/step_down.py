@@ -54,7 +54,7 @@ def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
 
 @lru_cache(maxsize=1)
 def _print_unless_repeated(text: str) -> None:
-    """A script may call ``fit`` thousands of times."""
+    """Print a text unless it was the last one. A script may call ``fit`` thousands of times."""
     print(text, file=sys.stderr, flush=True)
 
 
@@ -77,13 +77,8 @@ def step_aside(report: ProtectionReport) -> None:
     # The coordinator sees only the other training.
     if report.level is ProtectionLevel.NONE and environment.restore:
         text = f"A training got no saved state, so it may have started over. {report.text}"
-        leave_note(
-            environment.shm,
-            environment.place.rank,
-            EventReason.STARTED_OVER,
-            str(environment.place.generation),
-            text,
-        )
+        key = str(environment.place.generation)
+        leave_note(environment.shm, environment.place.rank, EventReason.STARTED_OVER, key, text)
     print(f"keepstep: Protection: {report.level}. {report.text}", file=sys.stderr, flush=True)
 
 
@@ -110,7 +105,7 @@ def _read_status(environment: RankConfig) -> StatusView:
 
 
 def leave_trainer() -> None:
-    """Call it when ``fit`` or ``train`` has returned.
+    """Note that ``fit`` or ``train`` has returned.
 
     A script without KeepStep's calls may then be silent for any time.
     """
@@ -126,7 +121,7 @@ def leave_trainer() -> None:
 
 
 def note_termination() -> None:
-    """Call it if a trainer's own handler has caught SIGTERM. See ``StatusPage.mark_terminated``."""
+    """Note that a trainer's own handler has caught SIGTERM. See ``StatusPage.mark_terminated``."""
     if os.environ.get("KEEPSTEP_SHM"):
         with (
             contextlib.suppress(OSError, ValueError),
@@ -165,9 +160,7 @@ def _find_session() -> RankSession | None:
 
 
 def open_stages() -> StageSequence:
-    """End the current stage, and return this rank's stages, also if the process has not joined the
-    job.
-    """
+    """End the current stage and return this rank's stages, even before it has joined the job."""
     # Most scripts that step down never need it.
     from keepstep.rank.stages.sequence import StageSequence
 
@@ -177,13 +170,11 @@ def open_stages() -> StageSequence:
         return session.stages
     environment = read_environment()
     return StageSequence.take_over_or_exit(
-        environment, _read_status(environment).started_at, None, lambda *_: None
+        environment, _read_status(environment).started_at, store=None, warn=lambda *_: None
     )
 
 
 def _is_state_due() -> bool:
-    """Return whether the saved state belongs to the training that begins now, and not to a later or
-    a finished one.
-    """
+    """Whether the saved state is for the training that begins now, not a later or finished one."""
     stages = open_stages().read_unfinished()
     return bool(stages) and FOLLOWS_STEP_DOWN not in stages[0].own.attached

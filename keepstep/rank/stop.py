@@ -12,8 +12,9 @@ from keepstep.common.network.agreement import RankAgreement
 
 
 class StopHandler:
-    """``is_alone``: this rank cannot agree with any other, so it stops as soon as it is
-    asked to.
+    """Records a request to stop, and decides after which step this rank follows it.
+
+    ``is_alone``: this rank cannot agree with any other, so it stops as soon as it is asked to.
     """
 
     def __init__(self, agreement: RankAgreement, is_alone: bool) -> None:
@@ -29,9 +30,8 @@ class StopHandler:
 
         Call it only once a stop was requested.
         """
-        self.seen = self._is_alone or (
-            self._agreement.stop_at is not None and job_steps >= self._agreement.stop_at
-        )
+        stop_at = self._agreement.stop_at
+        self.seen = self._is_alone or (stop_at is not None and job_steps >= stop_at)
         return self.seen
 
     def wait_for_request(self) -> None:
