@@ -12,6 +12,8 @@ from orchestrator.core.model.states import DesiredJobState, JobState
 
 
 class JobVerb(StrEnum):
+    """A request that a user can make about a job."""
+
     CANCEL = "cancel"
     SUSPEND = "suspend"
     RESUME = "resume"
@@ -41,7 +43,7 @@ class VerbEffect(StrEnum):
 _S = EffectiveState
 _DOES = VerbEffect.DOES
 _ALREADY = VerbEffect.ALREADY
-# Verb -> standing -> effect, or the error code of the refusal.
+# Verb -> effective state -> effect, or the error code of the refusal.
 TABLE: dict[JobVerb, dict[EffectiveState, VerbEffect | str]] = {
     JobVerb.CANCEL: {
         _S.PENDING: _DOES,
@@ -102,16 +104,12 @@ def effective_state(job: Job) -> EffectiveState:
     if job.desired is DesiredJobState.CANCEL:
         return EffectiveState.CANCELLING
     if job.desired is DesiredJobState.SUSPEND:
-        return (
-            EffectiveState.SUSPENDED
-            if job.state is JobState.SUSPENDED
-            else EffectiveState.SUSPENDING
-        )
-    return (
-        EffectiveState.PENDING
-        if job.state in (JobState.PENDING, JobState.SUSPENDED)
-        else EffectiveState.ACTIVE
-    )
+        if job.state is JobState.SUSPENDED:
+            return EffectiveState.SUSPENDED
+        return EffectiveState.SUSPENDING
+    if job.state in (JobState.PENDING, JobState.SUSPENDED):
+        return EffectiveState.PENDING
+    return EffectiveState.ACTIVE
 
 
 def find_verb_effect(verb: JobVerb, job: Job) -> VerbEffect | str:

@@ -6,8 +6,6 @@ the next attempt needs a higher number.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from keepstep.reasons import Reason
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
@@ -28,44 +26,44 @@ def catch_up_job(
     """
     if number <= job.attempt:
         return None
-    d = JobDecision(job, attempt, now)
+    decision = JobDecision(job, attempt, now)
     if attempt is not None and attempt.state is not AttemptState.ENDED:
-        d.set_attempt_state(AttemptState.REMOVING)
-        d.set_attempt_state(
+        decision.set_attempt_state(AttemptState.REMOVING)
+        decision.set_attempt_state(
             AttemptState.ENDED,
             outcome=attempt.outcome or Outcome.LOST,
             message=attempt.message or FORGOTTEN,
             ended_at=now,
         )
-        give_up_verdicts(d)
-        return d.step()
-    wanted = job.spec.resources
+        give_up_verdicts(decision)
+        return decision.step()
+    resources = job.spec.resources
     newest = Attempt(
-        job.id,
-        number,
-        AttemptState.ENDED,
-        (),
-        wanted.cpus_per_node,
-        wanted.gpus_per_node,
-        wanted.memory_gb,
-        now,
+        job_id=job.id,
+        number=number,
+        state=AttemptState.ENDED,
+        nodes=(),
+        cpus_per_node=resources.cpus_per_node,
+        gpus_per_node=resources.gpus_per_node,
+        memory_gb=resources.memory_gb,
+        created_at=now,
+        generation=generation,
+        outcome=Outcome.LOST,
+        message=FORGOTTEN,
+        ended_at=now,
     )
-    d.new_attempt(
-        replace(
-            newest, generation=generation, outcome=Outcome.LOST, message=FORGOTTEN, ended_at=now
-        )
-    )
-    d.learn(
+    decision.new_attempt(newest)
+    decision.learn(
         attempt=number,
         generation=max(job.generation, generation),
         unreachable_since=None,
         saving=None,
     )
     if job.state not in (JobState.SUSPENDED, JobState.CANCELLING):
-        d.set_job_state(
+        decision.set_job_state(
             JobState.PENDING,
             Reason.RESUMED,
             "waiting for nodes after `keepstep db restore`; "
             "it continues from its newest checkpoint",
         )
-    return d.step()
+    return decision.step()

@@ -14,7 +14,7 @@ from orchestrator.core.model.entities import AwaitedJob, Job, JobDependencies, J
 from orchestrator.core.model.states import FINAL, JobState
 
 MET_BY = {"succeeded": {JobState.SUCCEEDED}, "failed": {JobState.FAILED}, "ended": FINAL}
-NAMED = 3
+NAMED = 3  # parents that a message names
 
 
 def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) -> JobUpdate:
@@ -22,60 +22,54 @@ def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) 
 
     ``parents``: by id, without deleted ones.
     """
-    awaited = [each for each in job.spec.after if each.job in job.chain.awaits]
-    for each in awaited:
-        parent = parents.get(each.job)
-        if parent is None or (parent.state.final and parent.state not in MET_BY[each.state]):
-            fate = (
-                f"{each.job} was deleted"
-                if parent is None
-                else f"{parent.name} ({each.job}) ended as {parent.state}"
-            )
+    awaited = [condition for condition in job.spec.after if condition.job in job.chain.awaits]
+    for condition in awaited:
+        parent = parents.get(condition.job)
+        if parent is None or (parent.state.final and parent.state not in MET_BY[condition.state]):
+            if parent is None:
+                fate = f"{condition.job} was deleted"
+            else:
+                fate = f"{parent.name} ({condition.job}) ended as {parent.state}"
             text = (
-                f"it was to start after a job has {each.state}, but {fate}. "
+                f"it was to start after a job has {condition.state}, but {fate}. "
                 "Submit it again after another job"
             )
-            return _step(
+            cancelled = replace(
                 job,
-                replace(
-                    job,
-                    state=JobState.CANCELLED,
-                    reason=Reason.PARENT_ENDED,
-                    message=text,
-                    ended_at=now,
-                ),
-                now,
+                state=JobState.CANCELLED,
+                reason=Reason.PARENT_ENDED,
+                message=text,
+                ended_at=now,
             )
-    ended = {each.job: parents[each.job] for each in awaited if parents[each.job].state.final}
-    left = [each for each in awaited if each.job not in ended]
-    chain = JobDependencies(
-        tuple(each.job for each in left),
-        job.chain.winners | {key: one.winner for key, one in ended.items() if one.winner},
-    )
+            return _step(job, cancelled, now)
+    ended = {
+        condition.job: parents[condition.job]
+        for condition in awaited
+        if parents[condition.job].state.final
+    }
+    left = [condition for condition in awaited if condition.job not in ended]
+    winners = {job_id: parent.winner for job_id, parent in ended.items() if parent.winner}
+    chain = JobDependencies(tuple(condition.job for condition in left), job.chain.winners | winners)
     if not left:
         text = "the jobs in `after` have ended; waiting for the scheduler"
         waits = replace(job.waits, awaited_s=max(0.0, now - job.created_at - job.waits.suspended_s))
-        return _step(
-            job,
-            replace(
-                job, chain=chain, reason=Reason.SUBMITTED, message=text, resumed_at=now, waits=waits
-            ),
-            now,
+        released = replace(
+            job, chain=chain, reason=Reason.SUBMITTED, message=text, resumed_at=now, waits=waits
         )
+        return _step(job, released, now)
     names = ", ".join(
-        f"{parents[each.job].name} ({each.job}) has {each.state}" for each in left[:NAMED]
+        f"{parents[condition.job].name} ({condition.job}) has {condition.state}"
+        for condition in left[:NAMED]
     )
     more = f", and for {len(left) - NAMED} more" if len(left) > NAMED else ""
-    return _step(
-        job,
-        replace(
-            job, chain=chain, reason=Reason.WAITING_FOR_JOB, message=f"waits until {names}{more}"
-        ),
-        now,
-    )
+    text = f"waits until {names}{more}"
+    waiting = replace(job, chain=chain, reason=Reason.WAITING_FOR_JOB, message=text)
+    return _step(job, waiting, now)
 
 
 def _step(before: Job, job: Job, now: float) -> JobUpdate:
     is_news = (job.reason, job.chain) != (before.reason, before.chain)
     events = (JobEvent(job.id, now, str(job.reason), job.message),) if is_news else ()
-    return JobUpdate(replace(job, reason=str(job.reason)), None, events, changed=job != before)
+    return JobUpdate(
+        replace(job, reason=str(job.reason)), attempt=None, events=events, changed=job != before
+    )

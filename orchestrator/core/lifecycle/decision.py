@@ -45,11 +45,9 @@ class JobDecision:
         self.hold = hold
         self.must_leave = must_leave  # another job gets its nodes, even if it cannot save
         self._attempt = attempt
-        self.reported_texts = (
-            [attempt.message]
-            if attempt and attempt.outcome and attempt.reason not in _ENDED_BY_SERVER
-            else []
-        )
+        self.reported_texts: list[str] = []
+        if attempt and attempt.outcome and attempt.reason not in _ENDED_BY_SERVER:
+            self.reported_texts.append(attempt.message)
         self._deadlines: list[float] = []
         self._events: list[JobEvent] = []
         self._actions: list[ReconcilerAction] = []
@@ -109,17 +107,11 @@ class JobDecision:
         self._actions.append(action)
 
     def tell(self, reason: str, message: str) -> None:
+        """Add an event to the job."""
         number = self._attempt.number if self._attempt is not None else None
-        self._events.append(
-            JobEvent(
-                self.job.id,
-                self.now,
-                str(reason),
-                message,
-                self._find_source(message),
-                attempt=number,
-            )
-        )
+        source = self._find_source(message)
+        event = JobEvent(self.job.id, self.now, str(reason), message, source, attempt=number)
+        self._events.append(event)
 
     def _find_source(self, message: str) -> str:
         quotes_job = any(text and text in message for text in self.reported_texts)

@@ -20,59 +20,62 @@ from orchestrator.core.model.states import AttemptState, DesiredJobState, JobSta
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 
 
-def decide_without_group(d: JobDecision) -> None:
+def decide_without_group(decision: JobDecision) -> None:
     """Apply the user's request and the run limit.
 
     If the job keeps waiting, ``place_job`` or ``keep_waiting`` decides next.
     """
-    limit = run_deadline(d.job)
-    suspended = d.job.state is JobState.SUSPENDED
-    if d.job.state.final:
+    job = decision.job
+    limit = run_deadline(job)
+    suspended = job.state is JobState.SUSPENDED
+    if job.state.final:
         return
-    if d.job.desired is DesiredJobState.CANCEL:
-        when = "while it was suspended" if suspended else "while it waited"
-        when = (
-            f"at its rung, step {d.job.stop_at}; `keepstep retry {d.job.id}` continues it"
-            if is_paused_at_rung(d.job)
-            else when
-        )
-        d.set_job_state(
+    if job.desired is DesiredJobState.CANCEL:
+        if is_paused_at_rung(job):
+            when = f"at its rung, step {job.stop_at}; `keepstep retry {job.id}` continues it"
+        elif suspended:
+            when = "while it was suspended"
+        else:
+            when = "while it waited"
+        decision.set_job_state(
             JobState.CANCELLED,
             Reason.CANCELLED,
-            f"cancelled {when}{_describe_loss(d)}",
-            ended_at=d.now,
+            f"cancelled {when}{_describe_loss(decision)}",
+            ended_at=decision.now,
             suspended_at=None,
         )
-    elif d.job.desired is DesiredJobState.SUSPEND:
+    elif job.desired is DesiredJobState.SUSPEND:
         if not suspended:
-            suspend_job(d, "suspended while it waited")
-        elif d.job.reason != Reason.SUSPENDED:
+            suspend_job(decision, "suspended while it waited")
+        elif job.reason != Reason.SUSPENDED:
             # It was held, and the end of that hold will not resume it now.
-            d.set_job_state(JobState.SUSPENDED, Reason.SUSPENDED, "suspended until you resume it")
-    elif d.hold is not None:
-        keep_held(d, d.hold)
+            decision.set_job_state(
+                JobState.SUSPENDED, Reason.SUSPENDED, "suspended until you resume it"
+            )
+    elif decision.hold is not None:
+        keep_held(decision, decision.hold)
     elif suspended:
-        resume_job(d, "resumed; waiting for nodes")
-    elif limit is not None and d.now >= limit:
-        d.set_job_state(
+        resume_job(decision, "resumed; waiting for nodes")
+    elif limit is not None and decision.now >= limit:
+        decision.set_job_state(
             JobState.FAILED,
             Reason.RUN_TIMEOUT,
-            run_timeout_text(d.job) + _describe_loss(d),
-            ended_at=d.now,
+            run_timeout_text(job) + _describe_loss(decision),
+            ended_at=decision.now,
         )
     else:
-        await_retry(d)
+        await_retry(decision)
 
 
-def _describe_loss(d: JobDecision) -> str:
+def _describe_loss(decision: JobDecision) -> str:
     """Say what a job loses by ending now. Only an attempt could save its kept snapshots."""
-    remark = (
-        unsaved_remark(d.job, d.attempt) if d.job.best_step is not None and d.job.attempt else ""
-    )
-    if d.job.turn.kept is None:
+    remark = ""
+    if decision.job.best_step is not None and decision.job.attempt:
+        remark = unsaved_remark(decision.job, decision.attempt)
+    if decision.job.turn.kept is None:
         return remark
     return (
-        f"; all steps after step {d.job.stored_step or 0} were only in the nodes' memory, "
+        f"; all steps after step {decision.job.stored_step or 0} were only in the nodes' memory, "
         f"and are lost{remark}"
     )
 
@@ -81,7 +84,7 @@ def place_job(
     job: Job, attempt: Attempt | None, placement: JobPlacement, now: float, roots: StorageLayout
 ) -> JobUpdate:
     """Start a new attempt of a waiting job on the chosen nodes."""
-    d = JobDecision(job, attempt, now)
+    decision = JobDecision(job, attempt, now)
     resources = job.spec.resources
     new = Attempt(
         job_id=job.id,
@@ -96,18 +99,18 @@ def place_job(
         generation=job.generation,
         prior_best_step=job.best_step,
     )
-    d.new_attempt(new)
-    _start_clock(d)
-    d.learn(turn=replace(job.turn, claim=None))
+    decision.new_attempt(new)
+    _start_clock(decision)
+    decision.learn(turn=replace(job.turn, claim=None))
     names = ", ".join(node.label for node in placement.nodes)
-    d.set_job_state(
+    decision.set_job_state(
         JobState.STARTING,
         Reason.PLACED,
         f"starting attempt {new.number} on {names}{placement.remark}",
         attempt=new.number,
     )
-    d.add_action(plan_group_creation(d.job, new, roots))
-    return d.step()
+    decision.add_action(plan_group_creation(decision.job, new, roots))
+    return decision.step()
 
 
 def keep_waiting(
@@ -117,17 +120,17 @@ def keep_waiting(
     limit = run_deadline(job)
     if waiting == saved_explanation(job) and limit == job.look_again_at:
         return JobUpdate(job, attempt, changed=False)
-    d = JobDecision(job, attempt, now)
-    d.set_job_state(
+    decision = JobDecision(job, attempt, now)
+    decision.set_job_state(
         JobState.PENDING,
         waiting.reason,
         waiting.message,
         estimated_start_at=waiting.estimated_start_at,
     )
-    d.learn(turn=replace(job.turn, claim=waiting.claim))
+    decision.learn(turn=replace(job.turn, claim=waiting.claim))
     if limit is not None:
-        d.look_again(limit)
-    return d.step()
+        decision.look_again(limit)
+    return decision.step()
 
 
 def saved_explanation(job: Job) -> tuple[object, ...]:
@@ -137,64 +140,68 @@ def saved_explanation(job: Job) -> tuple[object, ...]:
 
 def wait_for_stray_group(job: Job, attempt: Attempt | None, problem: str, now: float) -> JobUpdate:
     """Keep the job waiting until a stray group of it is removed."""
-    d = JobDecision(job, attempt, now)
+    decision = JobDecision(job, attempt, now)
     text = (
         f"an earlier attempt could not be removed yet: {problem}; "
         "the job waits, and KeepStep tries again"
     )
-    d.set_job_state(job.state, Reason.NOT_REMOVED, text)
-    return d.step()
+    decision.set_job_state(job.state, Reason.NOT_REMOVED, text)
+    return decision.step()
 
 
-def suspend_job(d: JobDecision, text: str) -> None:
+def suspend_job(decision: JobDecision, text: str) -> None:
     """Suspend the job.
 
     The message is ``text``, any problem of the attempt, and the step from which the job will
     continue.
     """
-    if d.job.attempt:
-        added = d.attempt.message if d.attempt.reason == Reason.SUSPEND_REQUESTED else ""
-        text = "; ".join(filter(None, (text, added, describe_resume_point(d.job))))
-    _start_clock(d)
-    d.set_job_state(
+    if decision.job.attempt:
+        attempt = decision.attempt
+        added = attempt.message if attempt.reason == Reason.SUSPEND_REQUESTED else ""
+        text = "; ".join(filter(None, (text, added, describe_resume_point(decision.job))))
+    _start_clock(decision)
+    decision.set_job_state(
         JobState.SUSPENDED,
         Reason.SUSPENDED,
         text,
-        suspended_at=d.now,
-        turn=replace(d.job.turn, claim=None),
+        suspended_at=decision.now,
+        turn=replace(decision.job.turn, claim=None),
     )
 
 
-def keep_held(d: JobDecision, hold: JobHold) -> None:
+def keep_held(decision: JobDecision, hold: JobHold) -> None:
     """Suspend the job, or keep it suspended, and say what would resume it."""
-    if d.job.state is not JobState.SUSPENDED:
-        _start_clock(d)
-        d.learn(suspended_at=d.now, turn=replace(d.job.turn, claim=None))
-    unsaved = d.attempt.message if d.job.attempt and d.attempt.reason == Reason.AT_RUNG else ""
+    if decision.job.state is not JobState.SUSPENDED:
+        _start_clock(decision)
+        decision.learn(suspended_at=decision.now, turn=replace(decision.job.turn, claim=None))
+    is_at_rung = decision.job.attempt and decision.attempt.reason == Reason.AT_RUNG
+    unsaved = decision.attempt.message if is_at_rung else ""
     parts = (
         f"suspended, because {hold.why}",
         unsaved,
-        describe_resume_point(d.job) if d.job.attempt else "",
+        describe_resume_point(decision.job) if decision.job.attempt else "",
         hold.remedy,
     )
-    d.set_job_state(JobState.SUSPENDED, hold.reason, "; ".join(filter(None, parts)))
+    decision.set_job_state(JobState.SUSPENDED, hold.reason, "; ".join(filter(None, parts)))
 
 
-def requeue_job(d: JobDecision) -> None:
+def requeue_job(decision: JobDecision) -> None:
     """Put a job back into the queue whose attempt ended through no fault of its own.
 
     It keeps its age, and its run time stands still.
     """
-    if d.attempt.reason == Reason.TOO_FEW_NODES:
-        d.learn(turn=replace(d.job.turn, elastic=False))
-        text = f"{d.attempt.message}. It starts again when all nodes are free"
+    if decision.attempt.reason == Reason.TOO_FEW_NODES:
+        decision.learn(turn=replace(decision.job.turn, elastic=False))
+        text = f"{decision.attempt.message}. It starts again when all nodes are free"
     else:
-        text = f"preempted, because {d.attempt.message}; {describe_resume_point(d.job)}"
-    d.set_job_state(
+        text = (
+            f"preempted, because {decision.attempt.message}; {describe_resume_point(decision.job)}"
+        )
+    decision.set_job_state(
         JobState.PENDING,
-        d.attempt.reason,
+        decision.attempt.reason,
         text,
-        suspended_at=min(d.now, d.attempt.ended_at or d.now),
+        suspended_at=min(decision.now, decision.attempt.ended_at or decision.now),
     )
 
 
@@ -211,34 +218,30 @@ def describe_resume_point(job: Job) -> str:
     if stored is None:
         return f"it has no checkpoint, so it will repeat its {best} steps{unless}"
     behind = max(0, (best or stored) - stored)
-    lost = (
-        f", {behind} step{'' if behind == 1 else 's'} behind its last one{unless}"
-        if behind
-        else ", its last step"
-    )
+    if behind:
+        lost = f", {behind} step{'' if behind == 1 else 's'} behind its last one{unless}"
+    else:
+        lost = ", its last step"
     return f"it continues from the checkpoint of step {stored}{lost}"
 
 
-def resume_job(d: JobDecision, text: str) -> None:
-    _start_clock(d)
-    d.set_job_state(JobState.PENDING, Reason.RESUMED, text, resumed_at=d.now)
+def resume_job(decision: JobDecision, text: str) -> None:
+    _start_clock(decision)
+    decision.set_job_state(JobState.PENDING, Reason.RESUMED, text, resumed_at=decision.now)
 
 
-def _start_clock(d: JobDecision) -> None:
+def _start_clock(decision: JobDecision) -> None:
     """End the time that does not count toward ``timeouts.run_hours``."""
-    paused_s = (
-        0.0
-        if d.job.suspended_at is None or d.job.started_at is None
-        else max(0.0, d.now - d.job.suspended_at)
-    )
-    d.learn(suspended_at=None, suspended_s=d.job.suspended_s + paused_s)
+    paused_s = 0.0
+    if decision.job.suspended_at is not None and decision.job.started_at is not None:
+        paused_s = max(0.0, decision.now - decision.job.suspended_at)
+    decision.learn(suspended_at=None, suspended_s=decision.job.suspended_s + paused_s)
 
 
 def run_deadline(job: Job) -> float | None:
-    """Return when the job reaches ``timeouts.run_hours`` (Unix seconds), not counting suspended
-    time.
+    """Return when the job reaches ``timeouts.run_hours``, in Unix seconds.
 
-    None: no limit applies now.
+    Suspended time does not count. None: no limit applies now.
     """
     run_s = job.spec.timeouts.run_s
     if run_s is None or job.started_at is None or job.suspended_at is not None:

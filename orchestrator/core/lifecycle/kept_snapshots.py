@@ -46,30 +46,22 @@ def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: flo
                 f"the job has not run for {KEEP_S / 3600:g} h, "
                 f"so KeepStep freed its snapshots for other jobs; {describe_resume_point(job)}"
             )
-            step = replace(
-                step,
-                events=(
-                    *step.events,
-                    JobEvent(job.id, now, EventReason.STATE_UNUSABLE, text, attempt=attempt.number),
-                ),
-            )
+            event = JobEvent(job.id, now, EventReason.STATE_UNUSABLE, text, attempt=attempt.number)
+            step = replace(step, events=(*step.events, event))
     if site != before:
         step = replace(step, job=replace(job, turn=replace(job.turn, site=site)), changed=True)
     if site and site.is_kept:
-        return replace(
-            step,
-            actions=tuple(
-                spare_snapshots(a, step.job) if isinstance(a, RemoveGroup) else a
-                for a in step.actions
-            ),
+        actions = tuple(
+            spare_snapshots(action, step.job) if isinstance(action, RemoveGroup) else action
+            for action in step.actions
         )
+        return replace(step, actions=actions)
     if before and before.is_kept:
         last = attempt.number if attempt.state is AttemptState.ENDED else attempt.number - 1
-        # Those between have passed their snapshots on.
+        # The attempts between these two have passed their snapshots on.
         ended = sorted({before.attempt, last}) if before.attempt <= last else []
-        return replace(
-            step, actions=(*step.actions, *(RemoveGroup(job.id, number) for number in ended))
-        )
+        removals = [RemoveGroup(job.id, number) for number in ended]
+        return replace(step, actions=(*step.actions, *removals))
     return step
 
 
@@ -88,12 +80,11 @@ def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:
         return None if job.state.final else site
     if attempt.state is not AttemptState.REMOVING or site is None:
         return site
-    is_over = job.desired is DesiredJobState.CANCEL or attempt.outcome in (
-        Outcome.SUCCEEDED,
-        Outcome.FAILED,
-    )
-    # Older snapshots would keep taking that memory.
-    if is_over or attempt.reason == Reason.NO_ROOM_FOR_CHECKPOINT:
+    has_final_outcome = attempt.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
+    if job.desired is DesiredJobState.CANCEL or has_final_outcome:
+        return None
+    # Older snapshots would keep taking the memory that was lacking.
+    if attempt.reason == Reason.NO_ROOM_FOR_CHECKPOINT:
         return None
     if site.is_kept or _is_lost_unsaved(job, attempt):
         return replace(site, waits_since=site.waits_since or now, ready_nodes=0)
@@ -105,16 +96,14 @@ def _training_site(attempt: Attempt, known: SnapshotSite | None) -> SnapshotSite
     if known and (known.attempt, known.generation) == (attempt.number, attempt.generation):
         return None
     ranks = sorted(attempt.ranks, key=lambda rank: rank.rank)
-    if not ranks or not all(
-        r.generation == attempt.generation and (r.serves or (r.restored_at and r.first_step_at))
-        for r in ranks
-    ):
+    if not ranks or any(rank.generation != attempt.generation for rank in ranks):
+        return None
+    if not all(rank.serves or (rank.restored_at and rank.first_step_at) for rank in ranks):
         return None
     names = {place.index: place.name for place in attempt.nodes}
-    lineup = dict.fromkeys(rank.node_index for rank in ranks)
-    return SnapshotSite(
-        attempt.number, attempt.generation, tuple(names.get(index, "") for index in lineup)
-    )
+    active_nodes = dict.fromkeys(rank.node_index for rank in ranks)
+    active_names = tuple(names.get(index, "") for index in active_nodes)
+    return SnapshotSite(attempt.number, attempt.generation, active_names)
 
 
 def _is_lost_unsaved(job: Job, attempt: Attempt) -> bool:

@@ -23,9 +23,8 @@ from workers.policy.checkpoints.interval import auto_interval
 INTERVALS = 2  # one save may fail
 WRITES = 3  # the next checkpoint waits until the last one is written and read back
 GRACE_STEPS = 5
-# The parity of a large state may take minutes.
 STORAGE_GRACE_S = 60.0
-MEMORY_GRACE_S = 300.0
+MEMORY_GRACE_S = 300.0  # the parity of a large state may take minutes
 # A gap between two reports counts no longer, because the job may have saved meanwhile.
 UNSEEN_S = 30.0
 MAX_CAUSE = 300  # characters
@@ -36,27 +35,29 @@ NAMES = {
 }
 
 
-def watch_saving(d: JobDecision, report: GroupReport, new_events: Iterable[GroupEvent]) -> None:
+def watch_saving(
+    decision: JobDecision, report: GroupReport, new_events: Iterable[GroupEvent]
+) -> None:
     """Update the job's backlog from a report whose other facts the job already has."""
-    old = d.job.backlog
-    saved = _saved_steps(d.job, report)
+    old = decision.job.backlog
+    saved = _saved_steps(decision.job, report)
     lags = {tier: _after_save(old.lags.get(tier, SaveLag()), step) for tier, step in saved.items()}
     for event in new_events:
         lags = {tier: _with_cause(lag, tier, event) for tier, lag in lags.items()}
-    backlog = replace(old, lags=lags, write_s=max(old.write_s, d.job.turn.save_s))
+    backlog = replace(old, lags=lags, write_s=max(old.write_s, decision.job.turn.save_s))
     if report.phase is not GroupPhase.RUNNING or not lags:
         backlog = replace(backlog, step=None)
     elif report.ranks:
-        backlog = _after_steps(backlog, d.job, report, d.now)
+        backlog = _after_steps(backlog, decision.job, report, decision.now)
     late = {tier: lag for tier, lag in backlog.lags.items() if lag.is_overdue}
-    if (late and old.overdue_since is None) or (
-        backlog.lacks_checkpoints and not old.lacks_checkpoints
-    ):
-        d.reported_texts += [lag.cause for lag in late.values()]
-        d.tell(EventReason.SAVING_OVERDUE, _describe(d.job, late))
+    newly_lacks_checkpoints = backlog.lacks_checkpoints and not old.lacks_checkpoints
+    if (late and old.overdue_since is None) or newly_lacks_checkpoints:
+        decision.reported_texts += [lag.cause for lag in late.values()]
+        decision.tell(EventReason.SAVING_OVERDUE, _describe(decision.job, late))
     elif not late and old.overdue_since is not None and lags:
-        d.tell(EventReason.SAVING_RESUMED, "the job saves its state again. You need not act")
-    d.learn(backlog=replace(backlog, overdue_since=(old.overdue_since or d.now) if late else None))
+        decision.tell(EventReason.SAVING_RESUMED, "the job saves its state again. You need not act")
+    overdue_since = (old.overdue_since or decision.now) if late else None
+    decision.learn(backlog=replace(backlog, overdue_since=overdue_since))
 
 
 def _saved_steps(job: Job, report: GroupReport) -> dict[SaveTier, int]:
@@ -91,10 +92,8 @@ def _after_save(lag: SaveLag, step: int) -> SaveLag:
 
 
 def _with_cause(lag: SaveLag, tier: SaveTier, event: GroupEvent) -> SaveLag:
-    explains = event.reason == EventReason.SNAPSHOTS_DEGRADED or (event.reason, tier) == (
-        EventReason.CHECKPOINT_FAILED,
-        SaveTier.CHECKPOINTS,
-    )
+    has_failed = tier == SaveTier.CHECKPOINTS and event.reason == EventReason.CHECKPOINT_FAILED
+    explains = has_failed or event.reason == EventReason.SNAPSHOTS_DEGRADED
     return replace(lag, cause=cut_text(event.message, MAX_CAUSE)) if explains else lag
 
 
@@ -109,7 +108,7 @@ def _after_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: float
     lags = {}
     for tier, lag in backlog.lags.items():
         new = replace(lag, stall_s=max(lag.stall_s, stall_s))
-        # Further than any earlier try.
+        # A write that gets further than any earlier try counts as progress.
         if tier is SaveTier.CHECKPOINTS and report.saving and report.saving.bytes > lag.written:
             new = replace(new, written=report.saving.bytes, idle_s=0.0)
         elif lag.saved_step == job.backlog.lags.get(tier, SaveLag()).saved_step:
@@ -120,11 +119,10 @@ def _after_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: float
                 idle_s=lag.idle_s + seconds,
             )
         new = _without_lost_steps(new, report.step)
-        is_late = (
-            _lacks_checkpoint(job, new, backlog.write_s, now)
-            if tier is SaveTier.CHECKPOINTS
-            else _lacks_snapshot(job, new)
-        )
+        if tier is SaveTier.CHECKPOINTS:
+            is_late = _lacks_checkpoint(job, new, backlog.write_s, now)
+        else:
+            is_late = _lacks_snapshot(job, new)
         lags[tier] = replace(
             new, is_overdue=lag.is_overdue or (is_late and new.idle_s > GRACE_STEPS * step_s)
         )
@@ -133,18 +131,20 @@ def _after_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: float
 
 def _without_lost_steps(lag: SaveLag, step: int | None) -> SaveLag:
     """After a restart or a rollback, the next save is further away again."""
-    if not step or lag.steps <= (unsaved := max(0, step - lag.saved_step)):
+    if not step:
+        return lag
+    unsaved = max(0, step - lag.saved_step)
+    if lag.steps <= unsaved:
         return lag
     return replace(lag, steps=unsaved, seconds=lag.seconds * unsaved / lag.steps)
 
 
 def _lacks_snapshot(job: Job, lag: SaveLag) -> bool:
     every = job.spec.checkpoint.snapshot_every_steps
-    is_due = (
-        lag.seconds * SHARE > INTERVALS * lag.stall_s
-        if every == "auto"
-        else lag.steps > INTERVALS * every
-    )
+    if every == "auto":
+        is_due = lag.seconds * SHARE > INTERVALS * lag.stall_s
+    else:
+        is_due = lag.steps > INTERVALS * every
     return is_due and lag.seconds > MEMORY_GRACE_S
 
 
@@ -156,9 +156,9 @@ def _lacks_checkpoint(job: Job, lag: SaveLag, write_s: float, now: float) -> boo
         intervals_s.append(
             auto_interval([write_s] if write_s else [], now - (job.started_at or now), failures=0)
         )
-    is_due = (isinstance(steps, int) and lag.steps > INTERVALS * steps) or any(
-        lag.seconds > INTERVALS * each for each in intervals_s
-    )
+    is_due_by_steps = isinstance(steps, int) and lag.steps > INTERVALS * steps
+    is_due_by_time = any(lag.seconds > INTERVALS * interval_s for interval_s in intervals_s)
+    is_due = is_due_by_steps or is_due_by_time
     return is_due and lag.idle_s > STORAGE_GRACE_S + WRITES * write_s
 
 
@@ -167,19 +167,24 @@ def _describe(job: Job, late: dict[SaveTier, SaveLag]) -> str:
         f"the job has trained to step {job.step}, but its "
         f"{' and its '.join(NAMES[tier] for tier in late)} are overdue"
     )
-    if SaveTier.CHECKPOINTS in late or (losses := estimate_work_at_risk(job)) is None:
+    losses = None if SaveTier.CHECKPOINTS in late else estimate_work_at_risk(job)
+    if losses is None:
         risk = (
             "If the nodes lose their memory, it repeats "
             f"{(job.step or 0) - (job.stored_step or 0):,} steps"
         )
     else:
-        what, loss = ("rank", losses[0]) if SaveTier.SNAPSHOTS in late else ("node", losses[1])
+        if SaveTier.SNAPSHOTS in late:
+            what = "rank"
+            loss = losses[0]
+        else:
+            what = "node"
+            loss = losses[1]
         risk = (
             f"If a {what} fails, it "
             f"{describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine)}"
         )
-    cause = next(
-        (f"Last error: {lag.cause}" for lag in late.values() if lag.cause), "No error was reported"
-    )
+    causes = [lag.cause for lag in late.values() if lag.cause]
+    cause = f"Last error: {causes[0]}" if causes else "No error was reported"
     where = "the storage" if SaveTier.CHECKPOINTS in late else "the network"
     return f"{text}. {risk}. Check {where} and the nodes' shared memory. {cause}"

@@ -21,9 +21,7 @@ BETWEEN_REPORTS_S = 3600.0
 
 
 def watch_pause(step: JobUpdate, now: float) -> JobUpdate:
-    """Return the step with the job's pause brought up to date, and with an event if that pause has
-    just become long.
-    """
+    """Bring the job's pause up to date, and add an event if it has just become long."""
     job = step.job
     if job.pause.since is None and not step.events and not _is_in_trouble(job):
         return step
@@ -39,11 +37,9 @@ def watch_pause(step: JobUpdate, now: float) -> JobUpdate:
             *events,
             JobEvent(job.id, now, str(EventReason.LONG_PAUSE), text, attempt=job.attempt),
         )
-    return (
-        step
-        if pause == job.pause
-        else replace(step, job=replace(job, pause=pause), events=events, changed=True)
-    )
+    if pause == job.pause:
+        return step
+    return replace(step, job=replace(job, pause=pause), events=events, changed=True)
 
 
 def is_long_pause(event: JobEvent) -> bool:
@@ -57,27 +53,23 @@ def is_long_pause(event: JobEvent) -> bool:
 def _update_pause(step: JobUpdate, now: float) -> JobPause:
     job = step.job
     pause = step.job.pause
-    # A suspend may wait for it too.
+    # A suspend may wait for the storage too.
     is_wanted = job.desired is DesiredJobState.RUN or job.reason == Reason.STORAGE_UNAVAILABLE
     if is_wanted and not job.state.final and job.reason != Reason.TAKEN_DOWN:
-        # Otherwise nothing would show that the pause has ended.
+        # Without steps, nothing would show that the pause has ended.
         counts_steps = job.state is JobState.RUNNING and job.step is not None
-        if pause.since is not None and (
-            _is_in_trouble(job) or (counts_steps and job.step == pause.step)
-        ):
+        is_at_same_step = counts_steps and job.step == pause.step
+        if pause.since is not None and (_is_in_trouble(job) or is_at_same_step):
             return replace(pause, step=job.step)  # a restore may set the step back
-        if _is_in_trouble(job) or (
-            counts_steps and any(event.reason == EventReason.LONG_PAUSE for event in step.events)
-        ):
+        reports_pause = any(event.reason == EventReason.LONG_PAUSE for event in step.events)
+        if _is_in_trouble(job) or (counts_steps and reports_pause):
             return JobPause(now, job.step, pause.reported_at)
     return pause if pause.since is None else JobPause(reported_at=pause.reported_at)
 
 
 def _is_in_trouble(job: Job) -> bool:
-    lacks_attempt = bool(job.open_incidents) and job.state not in (
-        JobState.RUNNING,
-        JobState.SUSPENDED,
-    )
+    is_settled = job.state in (JobState.RUNNING, JobState.SUSPENDED)
+    lacks_attempt = bool(job.open_incidents) and not is_settled
     is_cut_off = job.unreachable_since is not None or job.reason == Reason.STORAGE_UNAVAILABLE
     return job.state is JobState.RECOVERING or is_cut_off or lacks_attempt
 
@@ -85,6 +77,5 @@ def _is_in_trouble(job: Job) -> bool:
 def _is_due(job: Job, since: float, reported_at: float | None, now: float) -> bool:
     if reported_at is not None and (reported_at >= since or now - reported_at < BETWEEN_REPORTS_S):
         return False
-    return now - since >= (
-        LONG_S if _is_in_trouble(job) else max(LONG_S, USUAL_FACTOR * job.longest_pause)
-    )
+    limit_s = LONG_S if _is_in_trouble(job) else max(LONG_S, USUAL_FACTOR * job.longest_pause)
+    return now - since >= limit_s

@@ -21,9 +21,10 @@ BREAK_S = 2 * REFUSED_S  # without such trouble, before that time starts again
 
 def asks_again_at(turn: SchedulingStatus) -> float:
     """Return when KeepStep may next ask a job to save and leave its nodes, in Unix seconds."""
-    return (turn.stays_until or 0.0) - (
-        0.0 if turn.held_since is None else REFUSED_S - HELD_REFUSED_S
-    )
+    stays_until = turn.stays_until or 0.0
+    if turn.held_since is None:
+        return stays_until
+    return stays_until - (REFUSED_S - HELD_REFUSED_S)
 
 
 def cannot_save(job: Job, now: float) -> bool:
@@ -36,16 +37,24 @@ def has_overstayed(job: Job, now: float) -> bool:
     if job.turn.unable_to_save is None or not cannot_save(job, now):
         return False
     first, last = job.turn.unable_to_save
-    return (now if job.reason == Reason.STORAGE_UNAVAILABLE else last) - first > EXCUSED_S
+    until = now if job.reason == Reason.STORAGE_UNAVAILABLE else last
+    return until - first > EXCUSED_S
 
 
 def _track_inability(job: Job, report: GroupReport, now: float) -> tuple[float, float] | None:
-    """A checkpoint in between does not end it, because a job could let only the final one fail."""
+    """Return when the job was first and last unable to save.
+
+    A checkpoint in between does not end that, because a job could let only the final one fail.
+    """
     known = job.turn.unable_to_save
     has_waited = job.reason == Reason.STORAGE_UNAVAILABLE
     if not (has_waited or report.waits_for_storage or (report.nodes and report.nodes.refusal)):
         return known
-    return (known[0] if known and (has_waited or now - known[1] < BREAK_S) else now), now
+    if known:
+        first, last = known
+        if has_waited or now - last < BREAK_S:
+            return first, now
+    return now, now
 
 
 def update_scheduling_status(
@@ -71,16 +80,15 @@ def update_scheduling_status(
     ):
         turn = replace(turn, can_resume=True)
     turn = replace(turn, elastic=all(rank.elastic for rank in ranks))
-    lineup = len(nodes := tuple(dict.fromkeys(rank.node_index for rank in ranks))), hash(nodes)
-    if turn.trains_since is not None and (lineup == turn.lineup or lineup[0] < turn.lineup[0]):
+    active_nodes = tuple(dict.fromkeys(rank.node_index for rank in ranks))
+    signature = (len(active_nodes), hash(active_nodes))
+    has_shrunk = len(active_nodes) < turn.lineup[0]
+    if turn.trains_since is not None and (signature == turn.lineup or has_shrunk):
         # Neither a restart in place nor shrinking renews the minimum run.
-        return replace(turn, lineup=lineup)
-    restore_s = max(
-        (
-            rank.first_step_at - rank.started_at
-            for rank in ranks
-            if rank.first_step_at and rank.started_at
-        ),
-        default=0.0,
-    )
-    return replace(turn, trains_since=now, lineup=lineup, restore_s=max(0.0, restore_s))
+        return replace(turn, lineup=signature)
+    restore_times = [
+        rank.first_step_at - rank.started_at
+        for rank in ranks
+        if rank.first_step_at and rank.started_at
+    ]
+    return replace(turn, trains_since=now, lineup=signature, restore_s=max([0.0, *restore_times]))

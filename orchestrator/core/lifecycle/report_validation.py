@@ -171,9 +171,9 @@ class _ReportValidator:
         return replace(view, report=report, invalid=next(iter(self._problems), None))
 
     def _skip_history(self, report: object) -> object:
-        """Each report repeats hundreds of saved records.
+        """Leave out the records that are saved already.
 
-        Validating them again would take most of a pass.
+        Each report repeats hundreds of them. Validating them again would take most of a pass.
         """
         if not isinstance(report, GroupReport):
             return report
@@ -183,7 +183,7 @@ class _ReportValidator:
             ),
             "checks": _skip_saved(report.checks, "at", self._attempt.checks_seen),
         }
-        # It depends on all warnings, also those that release 0.1 has saved.
+        # ``can_resume`` depends on all warnings, also those that release 0.1 has saved.
         if self._job.turn.can_resume is not None:
             news["events"] = _skip_saved(report.events, "seq", self._attempt.events_seen)
         return vars(report) | news
@@ -262,17 +262,16 @@ class _ReportValidator:
         return self._now
 
     def _fits_spec(self, nodes: NodeReport, phase: GroupPhase) -> bool:
-        """Even a lost node is held until another one replaces it, or the job shrinks.
+        """Return whether the reported numbers of nodes are possible for this job.
 
-        Training needs nodes that are not lost.
+        Even a lost node is held until another one replaces it, or the job shrinks. Training needs
+        nodes that are not lost.
         """
         resources = self._job.spec.resources
         held = nodes.held - nodes.gone if phase is GroupPhase.RUNNING else nodes.held
         holds_enough = len(held & self._places.keys()) >= (resources.min_nodes or resources.nodes)
-        return (
-            holds_enough
-            and 0 <= nodes.missing <= nodes.wanted <= resources.nodes + resources.spare_nodes
-        )
+        max_nodes = resources.nodes + resources.spare_nodes
+        return holds_enough and 0 <= nodes.missing <= nodes.wanted <= max_nodes
 
     def _is_own_rank(self, rank: RankReport) -> bool:
         is_in_spec = (
@@ -309,9 +308,7 @@ def _is_allowed_reason(reason: str, outcome: Outcome) -> bool:
 
 
 def _skip_saved(records: object, field: str, saved: float | None) -> object:
-    """Return unvalidated ``records`` from the newest saved one on, whose ``field`` has the value
-    ``saved``.
-    """
+    """Return the unvalidated ``records`` from the newest one whose ``field`` is ``saved`` on."""
     if saved is not None and isinstance(records, tuple):
         for index in reversed(range(len(records))):
             if getattr(records[index], field, None) == saved:

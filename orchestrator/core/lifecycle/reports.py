@@ -46,140 +46,147 @@ MAX_PROBLEMS = 10  # of one attempt that get an event
 EVENT_OVERHEAD = 200  # characters that an event takes besides its message
 
 
-def record_report_problem(d: JobDecision, problem: str) -> None:
+def record_report_problem(decision: JobDecision, problem: str) -> None:
     """Say once why a report, or a part of it, was left out."""
-    intake = d.attempt.intake
+    intake = decision.attempt.intake
     if problem not in intake.problems and len(intake.problems) < MAX_PROBLEMS:
-        d.tell(
+        decision.tell(
             EventReason.RECORD_INCOMPLETE,
-            f"KeepStep left out invalid data from a report of attempt {d.attempt.number}: "
+            f"KeepStep left out invalid data from a report of attempt {decision.attempt.number}: "
             f"{problem}",
         )
-        d.learn_attempt(intake=replace(intake, problems=(*intake.problems, problem)))
+        decision.learn_attempt(intake=replace(intake, problems=(*intake.problems, problem)))
 
 
 def refuse_outdated(report: GroupReport, job: Job, attempt: Attempt) -> GroupReport:
-    """Count the attempt as lost if a new coordinator has begun with a state from before a
-    generation that trained.
+    """Count the attempt as lost if a new coordinator has begun with an outdated state.
 
-    Agents get the state with each launch, so a copy that only lags has that generation.
+    That is a state from before a generation that trained. Agents get the state with each launch,
+    so a copy that only lags has that generation.
     """
     trained = job.turn.site
-    found = report.takeover_generation
+    taken_over = report.takeover_generation
     is_new = report.version // TERM_NUMBERS > attempt.report_version // TERM_NUMBERS
     is_outdated = (
         is_new
         and trained
-        and found is not None
-        and (report.attempt, found) < (trained.attempt, trained.generation)
+        and taken_over is not None
+        and (report.attempt, taken_over) < (trained.attempt, trained.generation)
     )
     if not is_outdated or report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
         return report
     report = replace(report.without_history(), ranks=())
-    return (
-        report
-        if report.outcome
-        else replace(report, outcome=Outcome.LOST, reason=Reason.NODE_LOST, message=STATE_LOST)
-    )
+    if report.outcome:
+        return report
+    return replace(report, outcome=Outcome.LOST, reason=Reason.NODE_LOST, message=STATE_LOST)
 
 
-def apply_report(d: JobDecision, report: GroupReport) -> None:
+def apply_report(decision: JobDecision, report: GroupReport) -> None:
     """Record the facts of a report. ``transitions`` decides about the job's state."""
-    d.reported_texts += [
+    decision.reported_texts += [
         report.message,
         report.unsaved or "",
         *(incident.message for incident in report.incidents[-1:]),
     ]
-    if d.attempt.state is AttemptState.PLANNED:
-        d.set_attempt_state(AttemptState.ACTIVE)
-    if report.version <= d.attempt.report_version and report.outcome is None:
+    if decision.attempt.state is AttemptState.PLANNED:
+        decision.set_attempt_state(AttemptState.ACTIVE)
+    if report.version <= decision.attempt.report_version and report.outcome is None:
         return
-    new_events = [event for event in report.events if event.seq > d.attempt.events_seen]
-    _record_news(d, report, new_events)
+    new_events = [event for event in report.events if event.seq > decision.attempt.events_seen]
+    _record_news(decision, report, new_events)
     if report.nodes is not None:
-        _release_nodes(d, report.nodes)
-    _follow_rollback(d, report)
-    generation = max(d.job.generation, report.generation)
-    d.learn_attempt(
-        report_version=max(d.attempt.report_version, report.version),
-        ranks=report.ranks or d.attempt.ranks,
-        generation=max(d.attempt.generation, report.generation),
-        started_at=d.attempt.started_at or report.started_at,
+        _release_nodes(decision, report.nodes)
+    _follow_rollback(decision, report)
+    _record_progress(decision, report)
+    decision.learn(
+        open_incidents=merge_open_incidents(decision.job.open_incidents, report.incidents)
     )
-    d.learn(
-        step=next(
-            (step for step in (report.step, report.resumed_step) if step is not None),
-            None if report.counted_step == 0 else d.job.step,
-        ),
-        best_step=max_step(d.job.best_step, report.best_step),
-        longest_pause=max(d.job.longest_pause, report.longest_pause),
-        checkpoint_step=d.job.checkpoint_step
-        if report.checkpoint_step is None
-        else report.checkpoint_step,
-        metrics=report.metrics or d.job.metrics,
+    decision.learn(
+        turn=update_scheduling_status(decision.job, decision.attempt, report, decision.now)
+    )
+    _count_lost_steps(decision, report)
+    _recount_loss_while_leaving(decision, report)
+    has_new_stage = any(event.reason == EventReason.STAGE_STARTED for event in new_events)
+    watch_nodes(decision, report, has_new_stage)
+    if report.started_at is not None:
+        _close(decision, report, report.started_at)
+    pause_if_differs(decision, report)
+    watch_saving(decision, report, new_events)
+
+
+def _record_progress(decision: JobDecision, report: GroupReport) -> None:
+    job = decision.job
+    generation = max(job.generation, report.generation)
+    decision.learn_attempt(
+        report_version=max(decision.attempt.report_version, report.version),
+        ranks=report.ranks or decision.attempt.ranks,
+        generation=max(decision.attempt.generation, report.generation),
+        started_at=decision.attempt.started_at or report.started_at,
+    )
+    checkpoint_step = report.checkpoint_step
+    if checkpoint_step is None:
+        checkpoint_step = job.checkpoint_step
+    restart = job.spec.restart
+    failures = merge_failures(job.failures, report.failures, since=decision.now - restart.window_s)
+    decision.learn(
+        step=_current_step(job, report),
+        best_step=max_step(job.best_step, report.best_step),
+        longest_pause=max(job.longest_pause, report.longest_pause),
+        checkpoint_step=checkpoint_step,
+        metrics=report.metrics or job.metrics,
         saving=report.saving,
-        protection=report.protection or d.job.protection,
+        protection=report.protection or job.protection,
         generation=generation,
         restarts=max(0, generation),
-        failures=trim_failures(
-            merge_failures(
-                d.job.failures, report.failures, since=d.now - d.job.spec.restart.window_s
-            ),
-            d.job.spec.restart,
-        ),
-        started_at=d.job.started_at or report.started_at or _ran_since(report),
+        failures=trim_failures(failures, restart),
+        started_at=job.started_at or report.started_at or _ran_since(report),
     )
+    ranks = decision.attempt.ranks
     if report.timesheet is not None:
-        d.learn(pace=d.job.pace.after(report.attempt, len(d.attempt.ranks), report.timesheet))
-    d.learn(
-        pace=replace(
-            d.job.pace, behind=SnapshotLag.of(d.attempt.ranks), counted_step=report.counted_step
-        )
-    )
-    d.learn(open_incidents=merge_open_incidents(d.job.open_incidents, report.incidents))
-    d.learn(turn=update_scheduling_status(d.job, d.attempt, report, d.now))
-    _count_lost_steps(d, report)
-    _recount_loss_while_leaving(d, report)
-    watch_nodes(
-        d,
-        report,
-        has_new_stage=any(event.reason == EventReason.STAGE_STARTED for event in new_events),
-    )
-    if report.started_at is not None:
-        _close(d, report, report.started_at)
-    pause_if_differs(d, report)
-    watch_saving(d, report, new_events)
+        decision.learn(pace=decision.job.pace.after(report.attempt, len(ranks), report.timesheet))
+    behind = SnapshotLag.of(ranks)
+    decision.learn(pace=replace(decision.job.pace, behind=behind, counted_step=report.counted_step))
 
 
-def _follow_rollback(d: JobDecision, report: GroupReport) -> None:
-    """Forget the abandoned steps once the job has gone back, so that later attempts count the
-    repeated ones as progress.
-    """
-    for rollback in report.protection.rollbacks if report.protection else ():
-        if rollback.is_done and rollback not in d.job.protection.rollbacks:
-            has_own = rollback.good_step > (d.job.origin.step if d.job.origin else 0)
-            d.learn(
+def _current_step(job: Job, report: GroupReport) -> int | None:
+    if report.step is not None:
+        return report.step
+    if report.resumed_step is not None:
+        return report.resumed_step
+    return None if report.counted_step == 0 else job.step
+
+
+def _follow_rollback(decision: JobDecision, report: GroupReport) -> None:
+    """Forget the steps that a rollback abandoned, so that repeating them counts as progress."""
+    if not report.protection:
+        return
+    for rollback in report.protection.rollbacks:
+        if rollback.is_done and rollback not in decision.job.protection.rollbacks:
+            has_own = rollback.good_step > (decision.job.origin.step if decision.job.origin else 0)
+            decision.learn(
                 best_step=rollback.good_step,
                 checkpoint_step=rollback.good_step if has_own else None,
             )
 
 
-def _release_nodes(d: JobDecision, nodes: NodeReport) -> None:
+def _release_nodes(decision: JobDecision, nodes: NodeReport) -> None:
     released = [
         place
-        for place in d.attempt.nodes
+        for place in decision.attempt.nodes
         if place.index < nodes.next_index and place.index not in nodes.held
     ]
     if released:
-        intake = replace(d.attempt.intake, released=(*d.attempt.intake.released, *released))
-        d.learn_attempt(
-            nodes=tuple(place for place in d.attempt.nodes if place not in released), intake=intake
+        intake = replace(
+            decision.attempt.intake, released=(*decision.attempt.intake.released, *released)
+        )
+        decision.learn_attempt(
+            nodes=tuple(place for place in decision.attempt.nodes if place not in released),
+            intake=intake,
         )
 
 
 def _ran_since(report: GroupReport) -> float | None:
-    """Return when the first rank of an ended group started, in case the group was never observed
-    training.
+    """Return when the first rank of an ended group started, in case it was never seen training.
 
     None if it is still running.
     """
@@ -190,50 +197,52 @@ def _ran_since(report: GroupReport) -> float | None:
     )
 
 
-def _record_news(d: JobDecision, report: GroupReport, events: list[GroupEvent]) -> None:
+def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupEvent]) -> None:
     """Save the new records of a report.
 
     Each report repeats the whole attempt, so skip what was saved before.
     """
-    seen = d.attempt
+    attempt = decision.attempt
     trains_now = report.phase is GroupPhase.RUNNING and (
-        d.job.state is not JobState.RUNNING or report.generation != seen.generation
+        decision.job.state is not JobState.RUNNING or report.generation != attempt.generation
     )
-    checkpoints = _records_after(
-        report.checkpoints, [c.committed_at for c in report.checkpoints], seen.checkpoints_seen
-    )
+    commit_times = [checkpoint.committed_at for checkpoint in report.checkpoints]
+    checkpoints = _records_after(report.checkpoints, commit_times, attempt.checkpoints_seen)
     # Incidents may change until a later generation trains, which closes them.
     incidents = [
-        i
-        for i in report.incidents
-        if i.generation >= seen.generation - 1 or trains_now or report.outcome is not None
+        incident
+        for incident in report.incidents
+        if incident.generation >= attempt.generation - 1 or trains_now or report.outcome is not None
     ]
-    checks = _records_after(report.checks, [check.at for check in report.checks], seen.checks_seen)
-    new_events = tuple(_event(d.job.id, report.attempt, event) for event in events)
-    if (
-        events
-        and (
-            missed := events[0].seq
-            - max(seen.events_seen + 1, events[0].seq // TERM_NUMBERS * TERM_NUMBERS)
-        )
-        > 0
-    ):
-        d.tell(
+    checks = _records_after(
+        report.checks, [check.at for check in report.checks], attempt.checks_seen
+    )
+    new_events = tuple(_event(decision.job.id, report.attempt, event) for event in events)
+    missed = _count_missed_events(events, attempt.events_seen)
+    if missed > 0:
+        decision.tell(
             EventReason.RECORD_INCOMPLETE,
             f"{missed} events of attempt {report.attempt} are lost: "
             "its coordinator keeps only the newest",
         )
-    d.record(new_events, (), checkpoints, report.pruned, checks)
-    event_size = seen.intake.event_size + sum(
-        EVENT_OVERHEAD + len(event.message) for event in events
+    decision.record(events=new_events, checkpoints=checkpoints, pruned=report.pruned, checks=checks)
+    added_size = sum(EVENT_OVERHEAD + len(event.message) for event in events)
+    event_size = attempt.intake.event_size + added_size
+    decision.learn_attempt(
+        intake=replace(attempt.intake, event_size=event_size),
+        events_seen=max([attempt.events_seen, *(event.seq for event in events)]),
+        checkpoints_seen=checkpoints[-1].committed_at if checkpoints else attempt.checkpoints_seen,
+        checks_seen=checks[-1].at if checks else attempt.checks_seen,
     )
-    d.learn_attempt(
-        intake=replace(seen.intake, event_size=event_size),
-        events_seen=max([seen.events_seen, *(event.seq for event in events)]),
-        checkpoints_seen=checkpoints[-1].committed_at if checkpoints else seen.checkpoints_seen,
-        checks_seen=checks[-1].at if checks else seen.checks_seen,
-    )
-    record_incidents(d, report, incidents)
+    record_incidents(decision, report, incidents)
+
+
+def _count_missed_events(events: list[GroupEvent], last_saved_seq: int) -> int:
+    if not events:
+        return 0
+    first_seq = events[0].seq
+    term_start = first_seq // TERM_NUMBERS * TERM_NUMBERS
+    return first_seq - max(last_saved_seq + 1, term_start)
 
 
 def _records_after(
@@ -241,10 +250,10 @@ def _records_after(
 ) -> tuple[T, ...]:
     """Return the records after the one with time ``saved``, or all if it is no longer reported.
 
-    Times are only compared for
-    equality, because the clock of a new coordinator may be behind.
+    Times are only compared for equality, because the clock of a new coordinator may be behind.
     """
-    return records[max((i + 1 for i, at in enumerate(times) if at == saved), default=0) :]
+    last_saved = max((index for index, at in enumerate(times) if at == saved), default=-1)
+    return records[last_saved + 1 :]
 
 
 def _event(job_id: str, attempt: int, event: GroupEvent) -> JobEvent:
@@ -288,73 +297,78 @@ def merge_open_incidents(
 
     Every pass reads these with the job's row.
     """
-    known = {i.key: i for i in (*old, *new)}
-    still_open = tuple(i for i in known.values() if i.recovered_at is None)
+    known = {incident.key: incident for incident in (*old, *new)}
+    still_open = tuple(incident for incident in known.values() if incident.recovered_at is None)
     # The first of an outage has its lost steps and its length.
     return still_open[:1] + still_open[1:][1 - KEPT_INCIDENTS :]
 
 
-def _count_lost_steps(d: JobDecision, report: GroupReport) -> None:
+def _count_lost_steps(decision: JobDecision, report: GroupReport) -> None:
     """Add this attempt's first restore to the incidents of earlier ones.
 
     Its own incidents have all later losses.
     """
     first = report.first_restore
-    earlier = tuple(i for i in d.job.open_incidents if i.attempt < report.attempt)
+    earlier = tuple(
+        incident for incident in decision.job.open_incidents if incident.attempt < report.attempt
+    )
     if first is None or not earlier or report.counted_step is not None:
         return
+    counted = earlier
     # A history proves that the script reports steps, even if none has reached the server.
-    counted = tuple(
-        replace(i, last_step=0, at_least=True) if first.last and i.last_step is None else i
-        for i in earlier
-    )
-    counted = merge_open_incidents(
-        counted, tuple(resume_outage(counted, first.step, first.source, first.newest_step))
-    )
-    counted = merge_open_incidents(
-        counted, tuple(correct_outage(counted, first.last, d.job.created_at))
-    )
-    d.record(incidents=tuple(i for i in counted if i not in earlier))
-    d.learn(open_incidents=merge_open_incidents(d.job.open_incidents, counted))
+    if first.last:
+        counted = tuple(_with_last_step(incident) for incident in earlier)
+    resumed = resume_outage(counted, first.step, first.source, first.newest_step)
+    counted = merge_open_incidents(counted, tuple(resumed))
+    corrected = correct_outage(counted, first.last, decision.job.created_at)
+    counted = merge_open_incidents(counted, tuple(corrected))
+    decision.record(incidents=tuple(incident for incident in counted if incident not in earlier))
+    decision.learn(open_incidents=merge_open_incidents(decision.job.open_incidents, counted))
 
 
-def _recount_loss_while_leaving(d: JobDecision, report: GroupReport) -> None:
-    site = d.job.turn.site
+def _with_last_step(incident: Incident) -> Incident:
+    if incident.last_step is not None:
+        return incident
+    return replace(incident, last_step=0, at_least=True)
+
+
+def _recount_loss_while_leaving(decision: JobDecision, report: GroupReport) -> None:
+    site = decision.job.turn.site
     first = report.first_restore
     if site and site.incident and first and site.incident.attempt < report.attempt:
-        # Else one of those counts the steps.
-        if not any(i.attempt < report.attempt for i in d.job.open_incidents):
-            d.record(
-                incidents=(
-                    with_lost_steps(site.incident, first.step, first.source, first.newest_step),
-                )
-            )
-        d.learn(turn=replace(d.job.turn, site=replace(site, incident=None)))
+        # If an earlier attempt has left an incident open, that one counts the steps.
+        if not any(incident.attempt < report.attempt for incident in decision.job.open_incidents):
+            recounted = with_lost_steps(site.incident, first.step, first.source, first.newest_step)
+            decision.record(incidents=(recounted,))
+        decision.learn(turn=replace(decision.job.turn, site=replace(site, incident=None)))
 
 
-def _close(d: JobDecision, report: GroupReport, recovered_at: float) -> None:
+def _close(decision: JobDecision, report: GroupReport, recovered_at: float) -> None:
     """Close the incidents that earlier attempts left open, since this attempt has trained."""
-    earlier = [i for i in d.job.open_incidents if i.attempt < report.attempt]
+    earlier = [
+        incident for incident in decision.job.open_incidents if incident.attempt < report.attempt
+    ]
     if not earlier:
         return
-    if report.counted_step is None:  # coordinators of 0.2 report no first restore
-        earlier = [
-            with_lost_steps(i, report.resumed_step, report.restored_from)
-            if i.resumed_step is None
-            else i
-            for i in earlier
-        ]
-    closed = (close_incident(i, recovered_at) for i in earlier)
-    later = d.job.protection.later_stage
-    record_incidents(
-        d,
-        report,
-        (
-            with_later_loss(i, later) if report.counted_step is None else _with_counted(i, report)
-            for i in closed
-        ),
+    closed = (
+        _close_earlier_incident(incident, decision.job, report, recovered_at)
+        for incident in earlier
     )
-    d.learn(open_incidents=tuple(i for i in d.job.open_incidents if i.attempt >= report.attempt))
+    record_incidents(decision, report, closed)
+    still_open = tuple(
+        incident for incident in decision.job.open_incidents if incident.attempt >= report.attempt
+    )
+    decision.learn(open_incidents=still_open)
+
+
+def _close_earlier_incident(
+    incident: Incident, job: Job, report: GroupReport, recovered_at: float
+) -> Incident:
+    if report.counted_step is not None:
+        return _with_counted(close_incident(incident, recovered_at), report)
+    if incident.resumed_step is None:  # coordinators of 0.2 report no first restore
+        incident = with_lost_steps(incident, report.resumed_step, report.restored_from)
+    return with_later_loss(close_incident(incident, recovered_at), job.protection.later_stage)
 
 
 def _with_counted(incident: Incident, report: GroupReport) -> Incident:

@@ -29,64 +29,60 @@ MIN_LOSS_S = 60.0  # so that a busy moment moves no job
 
 
 def tolerated_loss_s(job: Job) -> float:
-    """Return the seconds that a slow node may cost before the job leaves it: twice the cost of a
-    move.
-    """
+    """Return the seconds that a slow node may cost before the job leaves: those of two moves."""
     return max(MIN_LOSS_S, 2 * (job.turn.save_s + job.turn.restore_s))
 
 
-def sample_speed(d: JobDecision, speed: SpeedSamples, ranks: Sequence[RankReport]) -> SpeedSamples:
+def sample_speed(
+    decision: JobDecision, speed: SpeedSamples, ranks: Sequence[RankReport]
+) -> SpeedSamples:
     """Take a sample if one is due, and report a slowdown.
 
     A script with counted steps gets none, because we cannot see its stages.
     """
-    total = d.job.pace.total
+    total = decision.job.pace.total
     elapsed_s = total.stepping_s - speed.trained_s
     if elapsed_s < SAMPLE_S or total.steps - speed.steps < SAMPLE_STEPS:
         return speed
     step_s = median(rank.step_seconds or 0.0 for rank in ranks)
     if step_s <= 0 or any(rank.counted for rank in ranks):
         return speed
-    bottleneck = find_bottleneck(d.attempt, d.job.spec)
+    bottleneck = find_bottleneck(decision.attempt, decision.job.spec)
     # One sample says little about a long gap.
     sampled_s = min(elapsed_s, 2 * max(SAMPLE_S, SAMPLE_STEPS * step_s))
-    speed = _count_loss(
-        speed, _find_slow_node(bottleneck, ranks, step_s), bottleneck.share or 0.0, sampled_s
-    )
+    slow_node_id = _find_slow_node(bottleneck, ranks, step_s)
+    speed = _count_loss(speed, slow_node_id, bottleneck.share or 0.0, sampled_s)
     times = (*speed.step_times, step_s)[-LASTING_SAMPLES:]
-    lost_s = min(speed.lost_s, tolerated_loss_s(d.job))
-    return _report_slowdown(
-        d,
-        replace(
-            speed, trained_s=total.stepping_s, steps=total.steps, step_times=times, lost_s=lost_s
-        ),
-        bottleneck,
+    lost_s = min(speed.lost_s, tolerated_loss_s(decision.job))
+    speed = replace(
+        speed, trained_s=total.stepping_s, steps=total.steps, step_times=times, lost_s=lost_s
     )
+    return _report_slowdown(decision, speed, bottleneck)
 
 
 def _find_slow_node(
     bottleneck: BottleneckVerdict, ranks: Sequence[RankReport], step_s: float
 ) -> str | None:
-    """The verdict uses the means of several minutes.
+    """Return the id of the node that the job keeps waiting for.
 
-    If the median step is faster, the delay was rare or is over.
+    The verdict uses the means of several minutes. If the median step is faster, the delay was rare
+    or is over.
     """
     slow = next((rank for rank in ranks if rank.rank == bottleneck.rank), None)
     if slow is None or (bottleneck.share or 0.0) < SLOW_SHARE:
         return None
     mean = mean_step(slow.recent_times)
-    return (
-        slow.node_id
-        if mean and step_s >= (1 - NOISE_SHARE) * (mean.seconds - mean.checkpoint)
-        else None
-    )
+    if mean and step_s >= (1 - NOISE_SHARE) * (mean.seconds - mean.checkpoint):
+        return slow.node_id
+    return None
 
 
 def _count_loss(
     speed: SpeedSamples, node_id: str | None, share: float, seconds: float
 ) -> SpeedSamples:
-    """A node's loss shrinks while it is not the slow one, so nodes that take turns never add up to
-    much.
+    """Update the time that the slow node has cost.
+
+    It shrinks while that node is not the slow one, so nodes that take turns never add up to much.
     """
     if node_id is not None and speed.slow_node_id in (None, node_id):
         return replace(speed, slow_node_id=node_id, lost_s=speed.lost_s + share * seconds)
@@ -95,11 +91,12 @@ def _count_loss(
 
 
 def _report_slowdown(
-    d: JobDecision, speed: SpeedSamples, bottleneck: BottleneckVerdict
+    decision: JobDecision, speed: SpeedSamples, bottleneck: BottleneckVerdict
 ) -> SpeedSamples:
-    """After a report, the slow steps are the usual ones.
+    """Track the usual step time, and report a lasting slowdown.
 
-    So the next report needs a recovery, or another fifth.
+    After a report, the slow steps are the usual ones. So the next report needs a recovery, or
+    another fifth.
     """
     times = speed.step_times
     usual_s = speed.usual_s
@@ -110,10 +107,12 @@ def _report_slowdown(
     if len(times) < LASTING_SAMPLES or (1 - SLOW_SHARE) * min(times) < usual_s:
         return speed
     if bottleneck.node:  # the job has written that name
-        d.reported_texts.append(bottleneck.message)
+        decision.reported_texts.append(bottleneck.message)
     text = (
         f"the job has slowed down: a step takes {format_duration(median(times))} instead of "
         f"{format_duration(usual_s)}"
     )
-    d.tell(EventReason.SLOWDOWN, f"{text}. {bottleneck.message} {bottleneck.next_step}".rstrip())
+    decision.tell(
+        EventReason.SLOWDOWN, f"{text}. {bottleneck.message} {bottleneck.next_step}".rstrip()
+    )
     return replace(speed, usual_s=max(times))

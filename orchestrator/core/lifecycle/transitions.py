@@ -124,32 +124,32 @@ def decide_job(
     finished before this observation; ``problem``: why the removal failed; ``without_storage``: see
     ``ClusterView``.
     """
-    d = JobDecision(job, attempt, now, hold, must_leave)
+    decision = JobDecision(job, attempt, now, hold, must_leave)
     if attempt is None or attempt.state is AttemptState.ENDED:
-        decide_without_group(d)
-        return d.step()
+        decide_without_group(decision)
+        return decision.step()
     assert view is not None, f"{job.id}: attempt {attempt.number} was not looked at"
     if job.state.final and attempt.state is not AttemptState.REMOVING:
-        d.set_attempt_state(AttemptState.REMOVING)
-    if d.attempt.state is AttemptState.REMOVING:
-        refund_failed_start(d, without_storage)
-        _handle_removal(d, view, removed, problem)
-        return d.step()
+        decision.set_attempt_state(AttemptState.REMOVING)
+    if decision.attempt.state is AttemptState.REMOVING:
+        refund_failed_start(decision, without_storage)
+        _handle_removal(decision, view, removed, problem)
+        return decision.step()
     if view.invalid is not None:
-        record_report_problem(d, view.invalid)
+        record_report_problem(decision, view.invalid)
     report = _find_new_report(view, attempt)
     if report is not None:
         report = explain_missing_files(refuse_outdated(report, job, attempt), job)
     # A new coordinator has nothing to report until it finds its agents.
     stale = view.presence is GroupPresence.PRESENT and report is None
     presence = GroupPresence.SILENT if stale else view.presence
-    seen = ObservedGroup(presence, report, roots, _reachability(d, presence), view)
+    group = ObservedGroup(presence, report, roots, _reachability(decision, presence), view)
     if report is not None:
-        apply_report(d, report)
+        apply_report(decision, report)
     for rule in RULES:
-        if rule(d, seen):
+        if rule(decision, group):
             break
-    return d.step()
+    return decision.step()
 
 
 def begin_takedown(job: Job, attempt: Attempt, now: float) -> JobUpdate | None:
@@ -157,14 +157,12 @@ def begin_takedown(job: Job, attempt: Attempt, now: float) -> JobUpdate | None:
 
     Return None if it is already ending for another reason.
     """
-    if (
-        attempt.state not in (AttemptState.PLANNED, AttemptState.ACTIVE)
-        or job.desired is not DesiredJobState.RUN
-    ):
+    is_live = attempt.state in (AttemptState.PLANNED, AttemptState.ACTIVE)
+    if not is_live or job.desired is not DesiredJobState.RUN:
         return None
-    d = JobDecision(job, attempt, now)
-    d.learn_attempt(reason=str(Reason.TAKEN_DOWN))
-    return d.step()
+    decision = JobDecision(job, attempt, now)
+    decision.learn_attempt(reason=str(Reason.TAKEN_DOWN))
+    return decision.step()
 
 
 def record_takedown(job: Job, attempt: Attempt | None, now: float) -> JobUpdate | None:
@@ -172,21 +170,17 @@ def record_takedown(job: Job, attempt: Attempt | None, now: float) -> JobUpdate 
 
     Return None if there is nothing to record.
     """
-    if (
-        attempt is None
-        or attempt.state is AttemptState.ENDED
-        or job.desired is not DesiredJobState.RUN
-    ):
+    if attempt is None or attempt.state is AttemptState.ENDED:
         return None
-    if (
-        attempt.state in (AttemptState.ENDING, AttemptState.REMOVING)
-        and attempt.reason != Reason.TAKEN_DOWN
-    ):
+    if job.desired is not DesiredJobState.RUN:
         return None
-    d = JobDecision(job, attempt, now)
+    is_ending = attempt.state in (AttemptState.ENDING, AttemptState.REMOVING)
+    if is_ending and attempt.reason != Reason.TAKEN_DOWN:
+        return None
+    decision = JobDecision(job, attempt, now)
     if attempt.state is not AttemptState.REMOVING:
         unsaved = "its newest state was not saved"
-        d.set_attempt_state(
+        decision.set_attempt_state(
             AttemptState.REMOVING,
             outcome=Outcome.LOST,
             reason=str(Reason.TAKEN_DOWN),
@@ -195,18 +189,16 @@ def record_takedown(job: Job, attempt: Attempt | None, now: float) -> JobUpdate 
         )
     parts = (
         "`keepstep down` or a shutdown stopped it until the server is back",
-        d.attempt.message,
+        decision.attempt.message,
         describe_resume_point(job),
     )
-    d.set_job_state(JobState.RECOVERING, Reason.TAKEN_DOWN, "; ".join(filter(None, parts)))
-    d.learn(saving=None)
-    return d.step()
+    decision.set_job_state(JobState.RECOVERING, Reason.TAKEN_DOWN, "; ".join(filter(None, parts)))
+    decision.learn(saving=None)
+    return decision.step()
 
 
 def has_no_ranks_left(attempt: Attempt) -> bool:
-    """Return whether the attempt is over, and each of its nodes has reported the end of
-    its ranks.
-    """
+    """Return whether the attempt is over, and each node has reported the end of its ranks."""
     return (
         attempt.state is AttemptState.ENDED
         or attempt.outcome is Outcome.SUCCEEDED
@@ -214,25 +206,26 @@ def has_no_ranks_left(attempt: Attempt) -> bool:
     )
 
 
-def _reachability(d: JobDecision, presence: GroupPresence) -> str | None:
+def _reachability(decision: JobDecision, presence: GroupPresence) -> str | None:
     """Record since when the group has not answered.
 
     Return that as text, or None for short silences.
     """
-    if presence is GroupPresence.PRESENT or (
-        d.attempt.state is AttemptState.PLANNED and presence is not GroupPresence.UNKNOWN
-    ):
-        d.learn(unreachable_since=None)
+    is_planned = decision.attempt.state is AttemptState.PLANNED
+    if presence is GroupPresence.PRESENT or (is_planned and presence is not GroupPresence.UNKNOWN):
+        decision.learn(unreachable_since=None)
         return None
-    since = d.job.unreachable_since if d.job.unreachable_since is not None else d.now
-    d.learn(unreachable_since=since)
-    if d.now - since < UNREACHABLE_S:
-        d.look_again(since + UNREACHABLE_S)
+    since = decision.job.unreachable_since
+    if since is None:
+        since = decision.now
+    decision.learn(unreachable_since=since)
+    if decision.now - since < UNREACHABLE_S:
+        decision.look_again(since + UNREACHABLE_S)
         return None
     return f"unreachable, last seen {datetime.fromtimestamp(since, UTC):%b %-d at %H:%M:%S} UTC"
 
 
-def _is_over(d: JobDecision, view: GroupView) -> bool:
+def _is_over(decision: JobDecision, view: GroupView) -> bool:
     """Return whether all ranks of a missing group have certainly ended.
 
     If not yet, decide again when they have.
@@ -240,7 +233,7 @@ def _is_over(d: JobDecision, view: GroupView) -> bool:
     if view.presence is not GroupPresence.ABSENT or view.absence is None:
         return False
     if view.absence.over_in_s > 0:
-        d.look_again(d.now + view.absence.over_in_s)
+        decision.look_again(decision.now + view.absence.over_in_s)
     return view.absence.over_in_s == 0
 
 
@@ -250,319 +243,311 @@ def _find_new_report(view: GroupView, attempt: Attempt) -> GroupReport | None:
     A report with an outcome always counts, because outcomes are final.
     """
     report = view.report
-    return (
-        report
-        if report is not None
-        and (report.version >= attempt.report_version or report.outcome is not None)
-        else None
-    )
+    if report is None or (report.version < attempt.report_version and report.outcome is None):
+        return None
+    return report
 
 
 # Rules for a live attempt. Each returns True if it has decided; the first one wins.
 
 
-def _handle_outcome(d: JobDecision, seen: ObservedGroup) -> bool:
-    report = seen.report
+def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
+    report = group.report
     if report is None or report.outcome is None:
         return False
-    ended_at = report.ended_at or d.now
-    d.learn_attempt(intake=replace(d.attempt.intake, all_ranks_ended=report.all_ranks_ended))
-    asked = (
-        d.job.state is JobState.CANCELLING
-        or d.job.desired is DesiredJobState.CANCEL
-        or d.attempt.reason == Reason.RUN_TIMEOUT
+    ended_at = report.ended_at or decision.now
+    decision.learn_attempt(
+        intake=replace(decision.attempt.intake, all_ranks_ended=report.all_ranks_ended)
     )
-    if report.reason in REQUEUED and not asked:
-        record_loss_while_leaving(d, report)
-        _remove(
-            d,
-            outcome=report.outcome,
-            reason=report.reason,
-            message=report.message,
-            ended_at=ended_at,
-        )
-    elif _is_suspending(d) and report.outcome in (Outcome.STOPPED, Outcome.LOST):
+    was_asked_to_end = (
+        decision.job.state is JobState.CANCELLING
+        or decision.job.desired is DesiredJobState.CANCEL
+        or decision.attempt.reason == Reason.RUN_TIMEOUT
+    )
+    outcome = report.outcome
+    reason = report.reason
+    message = report.message
+    if reason in REQUEUED and not was_asked_to_end:
+        record_loss_while_leaving(decision, report)
+        _remove(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
+    elif _is_suspending(decision) and outcome in (Outcome.STOPPED, Outcome.LOST):
         # Not a failure, whatever ended it.
-        record_loss_while_leaving(d, report)
-        unsaved = (
-            f"its newest state could not be saved: {report.unsaved}"
-            if report.unsaved is not None
-            else ""
-        )
-        message = report.message if report.outcome is Outcome.LOST else unsaved
-        _remove(
-            d,
-            outcome=report.outcome,
-            reason=str(_why_suspending(d)),
-            message=message,
-            ended_at=ended_at,
-        )
-    elif report.outcome is Outcome.LOST or (report.outcome is Outcome.STOPPED and not asked):
+        record_loss_while_leaving(decision, report)
+        reason = str(_why_suspending(decision))
+        if outcome is not Outcome.LOST:
+            message = _describe_failed_save(report)
+        _remove(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
+    elif outcome is Outcome.LOST or (outcome is Outcome.STOPPED and not was_asked_to_end):
         reported = any(
             incident.recovered_at is None and not incident.number for incident in report.incidents
         )
-        lose_attempt(d, Reason(report.reason), report.message, ended_at, reported=reported)
+        lose_attempt(decision, Reason(reason), message, ended_at, reported=reported)
     else:
-        timed_out = (
-            d.attempt.reason == Reason.RUN_TIMEOUT and report.outcome is not Outcome.SUCCEEDED
-        )
-        reason, message = (
-            (Reason.RUN_TIMEOUT, d.attempt.message)
-            if timed_out
-            else (report.reason, report.message)
-        )
-        _remove(d, outcome=report.outcome, reason=str(reason), message=message, ended_at=ended_at)
+        if decision.attempt.reason == Reason.RUN_TIMEOUT and outcome is not Outcome.SUCCEEDED:
+            reason = Reason.RUN_TIMEOUT
+            message = decision.attempt.message
+        _remove(decision, outcome=outcome, reason=str(reason), message=message, ended_at=ended_at)
     return True
+
+
+def _describe_failed_save(report: GroupReport) -> str:
+    if report.unsaved is None:
+        return ""
+    return f"its newest state could not be saved: {report.unsaved}"
 
 
 def job_grace_s(job: Job, attempt: Attempt | None) -> float:
-    """Return the seconds between SIGTERM and SIGKILL, as a cancel request or else the spec wants
-    them.
-    """
-    return (
-        job.grace_s
-        if job.grace_s is not None
-        else grace_period(job.spec.timeouts.grace_s, attempt.ranks if attempt else ())
-    )
+    """Return the seconds between SIGTERM and SIGKILL, from a cancel request or else the spec."""
+    if job.grace_s is not None:
+        return job.grace_s
+    return grace_period(job.spec.timeouts.grace_s, attempt.ranks if attempt else ())
 
 
-def _cancel(d: JobDecision, seen: ObservedGroup) -> bool:
-    if d.job.desired is not DesiredJobState.CANCEL:
+def _cancel(decision: JobDecision, group: ObservedGroup) -> bool:
+    if decision.job.desired is not DesiredJobState.CANCEL:
         return False
-    d.set_job_state(
+    decision.set_job_state(
         JobState.CANCELLING,
         Reason.CANCEL_REQUESTED,
-        _ending_text("cancel requested; ending its ranks", seen),
+        _ending_text("cancel requested; ending its ranks", group),
     )
-    if d.attempt.state is AttemptState.PLANNED and seen.presence is GroupPresence.ABSENT:
-        _remove(d)
+    if decision.attempt.state is AttemptState.PLANNED and group.presence is GroupPresence.ABSENT:
+        _remove(decision)
     else:
-        _end(d, seen, job_grace_s(d.job, d.attempt), save=not d.job.forced)
+        grace_s = job_grace_s(decision.job, decision.attempt)
+        _end(decision, group, grace_s, save=not decision.job.forced)
     return True
 
 
-def _is_suspending(d: JobDecision) -> bool:
+def _is_suspending(decision: JobDecision) -> bool:
     """Return whether the attempt is to be suspended or taken down, or already is.
 
     Cancel and the run limit come first.
     """
-    begun = d.attempt.reason in ON_PURPOSE or d.must_leave
+    begun = decision.attempt.reason in ON_PURPOSE or decision.must_leave
     return (
-        d.job.desired is not DesiredJobState.CANCEL
-        and d.attempt.reason != Reason.RUN_TIMEOUT
-        and (begun or d.job.desired is DesiredJobState.SUSPEND)
+        decision.job.desired is not DesiredJobState.CANCEL
+        and decision.attempt.reason != Reason.RUN_TIMEOUT
+        and (begun or decision.job.desired is DesiredJobState.SUSPEND)
     )
 
 
-def _ignores_hold(d: JobDecision) -> bool:
+def _ignores_hold(decision: JobDecision) -> bool:
     """Return whether a held job has had its time to pause and save.
 
     Otherwise a job that cannot do so would have no cost limit.
     """
-    turn = d.job.turn
-    since = None if d.hold is None else turn.held_since or d.now
+    turn = decision.job.turn
+    since = None if decision.hold is None else turn.held_since or decision.now
     if since != turn.held_since:
-        d.learn(turn=replace(turn, held_since=since))
+        decision.learn(turn=replace(turn, held_since=since))
     if (
         since is None
-        or d.job.desired is not DesiredJobState.RUN
-        or d.attempt.reason == Reason.RUN_TIMEOUT
+        or decision.job.desired is not DesiredJobState.RUN
+        or decision.attempt.reason == Reason.RUN_TIMEOUT
     ):
         return False
-    pausing_s = grace_period("auto", d.attempt.ranks) + 2 * min(turn.save_s, FINAL_SAVE_S)
-    due = since + (0.0 if d.job.state is JobState.STARTING else PAUSE_WITHIN_S + pausing_s)
-    if d.attempt.have_all_ranks_succeeded:
+    pausing_s = grace_period("auto", decision.attempt.ranks) + 2 * min(turn.save_s, FINAL_SAVE_S)
+    due = since + (0.0 if decision.job.state is JobState.STARTING else PAUSE_WITHIN_S + pausing_s)
+    if decision.attempt.have_all_ranks_succeeded:
         due += FINISH_WITHIN_S
-    if d.now < due:
-        d.look_again(due)
-    return d.now >= due
+    if decision.now < due:
+        decision.look_again(due)
+    return decision.now >= due
 
 
-def _why_suspending(d: JobDecision) -> Reason:
-    if d.job.desired is not DesiredJobState.RUN:
+def _why_suspending(decision: JobDecision) -> Reason:
+    if decision.job.desired is not DesiredJobState.RUN:
         return Reason.SUSPEND_REQUESTED
-    if d.attempt.reason in (Reason.TAKEN_DOWN, Reason.PREEMPTED):
-        return Reason(d.attempt.reason)
-    return Reason.PREEMPTED if d.must_leave else Reason.SUSPEND_REQUESTED
+    if decision.attempt.reason in (Reason.TAKEN_DOWN, Reason.PREEMPTED):
+        return Reason(decision.attempt.reason)
+    return Reason.PREEMPTED if decision.must_leave else Reason.SUSPEND_REQUESTED
 
 
-def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
-    if not (_is_suspending(d) or _ignores_hold(d)):
-        return False
-    wanted = (
-        "suspend requested"
-        if d.job.desired is DesiredJobState.SUSPEND
-        else "resume requested, which takes effect once it is suspended"
-    )
-    wanted = d.hold.why if d.hold and d.job.desired is DesiredJobState.RUN else wanted
-    if d.job.is_paused_by_verification:
-        wanted = WHY_PAUSED
-    reason = _why_suspending(d)
+def _explain_suspension(decision: JobDecision, reason: Reason) -> str:
+    if reason is Reason.PREEMPTED:
+        return OVERSTAYED
     if reason is Reason.TAKEN_DOWN:
-        wanted = "`keepstep down`, a shutdown or an upgrade stops its cluster"
-    d.learn_attempt(reason=str(reason))
+        return "`keepstep down`, a shutdown or an upgrade stops its cluster"
+    if decision.job.is_paused_by_verification:
+        return WHY_PAUSED
+    if decision.hold and decision.job.desired is DesiredJobState.RUN:
+        return decision.hold.why
+    if decision.job.desired is DesiredJobState.SUSPEND:
+        return "suspend requested"
+    return "resume requested, which takes effect once it is suspended"
+
+
+def _suspend(decision: JobDecision, group: ObservedGroup) -> bool:
+    if not (_is_suspending(decision) or _ignores_hold(decision)):
+        return False
+    reason = _why_suspending(decision)
+    why = _explain_suspension(decision, reason)
+    decision.learn_attempt(reason=str(reason))
     if reason is Reason.PREEMPTED:  # the job gets that reason once it is back in the queue
-        wanted = OVERSTAYED
         reason = Reason.SUSPEND_REQUESTED
-    if seen.report is not None and seen.report.waits_for_storage:
-        d.set_job_state(d.job.state, Reason.STORAGE_UNAVAILABLE, f"{wanted}; {seen.report.message}")
-    elif d.job.reason != Reason.STORAGE_UNAVAILABLE:
+    if group.report is not None and group.report.waits_for_storage:
+        decision.set_job_state(
+            decision.job.state, Reason.STORAGE_UNAVAILABLE, f"{why}; {group.report.message}"
+        )
+    elif decision.job.reason != Reason.STORAGE_UNAVAILABLE:
         # It stays until the group has ended, see ``_outwaits_storage``.
-        d.set_job_state(
-            d.job.state,
+        decision.set_job_state(
+            decision.job.state,
             reason,
-            _ending_text(f"{wanted}; saving its state and ending its ranks", seen),
+            _ending_text(f"{why}; saving its state and ending its ranks", group),
         )
-    if d.attempt.state is AttemptState.PLANNED and seen.presence is GroupPresence.ABSENT:
-        _remove(d, message="it had not started")
+    if decision.attempt.state is AttemptState.PLANNED and group.presence is GroupPresence.ABSENT:
+        _remove(decision, message="it had not started")
     else:
-        _end(
-            d,
-            seen,
-            grace_period(d.job.spec.timeouts.grace_s, d.attempt.ranks),
-            save=True,
-            will_resume=reason is not Reason.TAKEN_DOWN,
-        )
+        grace_s = grace_period(decision.job.spec.timeouts.grace_s, decision.attempt.ranks)
+        _end(decision, group, grace_s, save=True, will_resume=reason is not Reason.TAKEN_DOWN)
     return True
 
 
-def _outwaits_storage(d: JobDecision) -> bool:
+def _outwaits_storage(decision: JobDecision) -> bool:
     """Return whether a suspend has no deadline, because the job had to wait for its storage.
 
     Limits of cost and time still apply.
     """
     # A job can fake an outage, and must not defy an operator or the queue.
-    if d.job.suspended_by is not None or d.must_leave:
+    if decision.job.suspended_by is not None or decision.must_leave:
         return False
-    limit = run_deadline(d.job)
-    responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < FINAL_SAVE_S
+    limit = run_deadline(decision.job)
     return (
-        d.job.reason == Reason.STORAGE_UNAVAILABLE
-        and responds
-        and d.hold is None
-        and (limit is None or d.now < limit)
+        decision.job.reason == Reason.STORAGE_UNAVAILABLE
+        and _has_responded(decision, within_s=FINAL_SAVE_S)
+        and decision.hold is None
+        and (limit is None or decision.now < limit)
     )
 
 
-def _ending_text(text: str, seen: ObservedGroup) -> str:
-    return f"{text}; {seen.away}" if seen.away is not None else text
+def _has_responded(decision: JobDecision, within_s: float) -> bool:
+    silent_since = decision.job.unreachable_since
+    return silent_since is None or decision.now - silent_since < within_s
 
 
-def _handle_run_timeout(d: JobDecision, seen: ObservedGroup) -> bool:
-    limit = run_deadline(d.job)
-    is_finishing = d.attempt.have_all_ranks_succeeded and d.job.reason != Reason.STORAGE_UNAVAILABLE
-    if limit is None or (is_finishing and d.attempt.reason != Reason.RUN_TIMEOUT):
+def _ending_text(text: str, group: ObservedGroup) -> str:
+    return f"{text}; {group.away}" if group.away is not None else text
+
+
+def _handle_run_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
+    limit = run_deadline(decision.job)
+    is_finishing = (
+        decision.attempt.have_all_ranks_succeeded
+        and decision.job.reason != Reason.STORAGE_UNAVAILABLE
+    )
+    if limit is None or (is_finishing and decision.attempt.reason != Reason.RUN_TIMEOUT):
         return False
-    if d.now < limit:
-        d.look_again(limit)
+    if decision.now < limit:
+        decision.look_again(limit)
         return False
-    if d.attempt.reason != Reason.RUN_TIMEOUT:
-        d.tell(EventReason.ENDING, run_timeout_text(d.job))
-        d.learn_attempt(reason=str(Reason.RUN_TIMEOUT), message=run_timeout_text(d.job))
-    _end(d, seen, grace_period(d.job.spec.timeouts.grace_s, d.attempt.ranks), save=True)
+    if decision.attempt.reason != Reason.RUN_TIMEOUT:
+        text = run_timeout_text(decision.job)
+        decision.tell(EventReason.ENDING, text)
+        decision.learn_attempt(reason=str(Reason.RUN_TIMEOUT), message=text)
+    grace_s = grace_period(decision.job.spec.timeouts.grace_s, decision.attempt.ranks)
+    _end(decision, group, grace_s, save=True)
     return True
 
 
-def _handle_absence(d: JobDecision, seen: ObservedGroup) -> bool:
-    absence = seen.view.absence
+def _handle_absence(decision: JobDecision, group: ObservedGroup) -> bool:
+    absence = group.view.absence
     if (
-        seen.presence is not GroupPresence.ABSENT
+        group.presence is not GroupPresence.ABSENT
         or absence is None
-        or d.attempt.state is AttemptState.ENDING
+        or decision.attempt.state is AttemptState.ENDING
     ):
         return False
-    if d.attempt.state is AttemptState.PLANNED and absence.missing is AbsenceKind.GROUP:
+    if decision.attempt.state is AttemptState.PLANNED and absence.missing is AbsenceKind.GROUP:
         return False  # the group is not created yet
-    if _is_over(d, seen.view):
-        lose_attempt(d, Reason.GROUP_LOST, MISSING[absence.missing], d.now - absence.for_s)
-    elif seen.away is not None:
+    if _is_over(decision, group.view):
+        lose_attempt(
+            decision, Reason.GROUP_LOST, MISSING[absence.missing], decision.now - absence.for_s
+        )
+    elif group.away is not None:
         text = (
-            f"{seen.away}; {MISSING[absence.missing]}; "
+            f"{group.away}; {MISSING[absence.missing]}; "
             "the job starts again once all its old ranks have ended"
         )
-        d.set_job_state(d.job.state, Reason.UNREACHABLE, text)
+        decision.set_job_state(decision.job.state, Reason.UNREACHABLE, text)
     return True
 
 
-def _handle_start_timeout(d: JobDecision, seen: ObservedGroup) -> bool:
-    getting_ready = d.attempt.state is AttemptState.PLANNED or (
-        seen.report is not None
-        and seen.report.phase in (GroupPhase.PLACING, GroupPhase.WARMING)
-        and d.attempt.started_at is None
+def _handle_start_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
+    getting_ready = decision.attempt.state is AttemptState.PLANNED or (
+        group.report is not None
+        and group.report.phase in (GroupPhase.PLACING, GroupPhase.WARMING)
+        and decision.attempt.started_at is None
     )
-    if not getting_ready or seen.presence is GroupPresence.UNKNOWN:
+    if not getting_ready or group.presence is GroupPresence.UNKNOWN:
         return False
-    start_s = d.job.spec.timeouts.start_s
+    start_s = decision.job.spec.timeouts.start_s
     prepares = (
-        d.attempt.state is not AttemptState.PLANNED
-        and build_group_spec(d.job, d.attempt, seen.roots).prepares
+        decision.attempt.state is not AttemptState.PLANNED
+        and build_group_spec(decision.job, decision.attempt, group.roots).prepares
     )
-    left_s = (
-        start_s + prepares * d.job.spec.timeouts.prepare_s + START_MARGIN_S - seen.view.in_state_s
-    )
+    prepare_s = decision.job.spec.timeouts.prepare_s if prepares else 0.0
+    left_s = start_s + prepare_s + START_MARGIN_S - group.view.in_state_s
     if left_s > 0:
-        d.look_again(d.now + left_s)
+        decision.look_again(decision.now + left_s)
         return False
-    detail = f": {seen.report.message}" if seen.report is not None else ""
+    detail = f": {group.report.message}" if group.report is not None else ""
     lose_attempt(
-        d,
+        decision,
         Reason.START_TIMEOUT,
         f"the group was not ready within timeouts.start_s = {start_s:g} s{detail}",
-        d.now,
+        decision.now,
     )
     return True
 
 
-def _create_group(d: JobDecision, seen: ObservedGroup) -> bool:
-    if d.attempt.state is not AttemptState.PLANNED or seen.presence not in (
-        GroupPresence.ABSENT,
-        GroupPresence.SILENT,
-    ):
+def _create_group(decision: JobDecision, group: ObservedGroup) -> bool:
+    may_be_missing = group.presence in (GroupPresence.ABSENT, GroupPresence.SILENT)
+    if decision.attempt.state is not AttemptState.PLANNED or not may_be_missing:
         return False
-    d.add_action(plan_group_creation(d.job, d.attempt, seen.roots))
+    decision.add_action(plan_group_creation(decision.job, decision.attempt, group.roots))
     return True
 
 
-def _follow(d: JobDecision, seen: ObservedGroup) -> bool:
-    if seen.away is not None:
-        why = f" ({seen.view.problem})" if seen.view.problem is not None else ""
-        over = (
-            seen.presence is GroupPresence.UNKNOWN
-            and seen.view.absence is not None
-            and seen.view.absence.over_in_s == 0
-        )
-        state = JobState.RECOVERING if over and d.job.state is JobState.RUNNING else d.job.state
-        follows = (
-            "its ranks have ended; it is placed again when a cluster is available"
-            if over
-            else "its ranks are left running"
-        )
-        d.set_job_state(state, Reason.UNREACHABLE, f"{seen.away}; {follows}{why}")
-    if seen.report is None:
+def _show_unreachable(decision: JobDecision, group: ObservedGroup) -> None:
+    why = f" ({group.view.problem})" if group.view.problem is not None else ""
+    absence = group.view.absence
+    state = decision.job.state
+    if group.presence is GroupPresence.UNKNOWN and absence is not None and absence.over_in_s == 0:
+        consequence = "its ranks have ended; it is placed again when a cluster is available"
+        if state is JobState.RUNNING:
+            state = JobState.RECOVERING
+    else:
+        consequence = "its ranks are left running"
+    decision.set_job_state(state, Reason.UNREACHABLE, f"{group.away}; {consequence}{why}")
+
+
+def _follow(decision: JobDecision, group: ObservedGroup) -> bool:
+    if group.away is not None:
+        _show_unreachable(decision, group)
+    report = group.report
+    if report is None:
         return False
-    shown = STATE_OF_PHASE[seen.report.phase]
-    if (
-        shown is not None
-        and seen.report.revision is not None
-        and seen.report.revision < d.job.turn.revision
-    ):
-        d.add_action(
-            ReviseGroup(build_group_spec(d.job, d.attempt, seen.roots), tuple(d.job.spec.secrets))
-        )
-    if seen.report.waits_for_storage:
-        state = JobState.RECOVERING if seen.report.phase is GroupPhase.RECOVERING else d.job.state
-        d.set_job_state(state, Reason.STORAGE_UNAVAILABLE, seen.report.message)
+    shown = STATE_OF_PHASE[report.phase]
+    has_old_spec = report.revision is not None and report.revision < decision.job.turn.revision
+    if shown is not None and has_old_spec:
+        spec = build_group_spec(decision.job, decision.attempt, group.roots)
+        decision.add_action(ReviseGroup(spec, tuple(decision.job.spec.secrets)))
+    if report.waits_for_storage:
+        state = JobState.RECOVERING if report.phase is GroupPhase.RECOVERING else decision.job.state
+        decision.set_job_state(state, Reason.STORAGE_UNAVAILABLE, report.message)
         return True
     if shown is None:
         return True
     state, reason, text = shown
-    if state is JobState.STARTING and d.job.state in (JobState.RUNNING, JobState.RECOVERING):
+    if state is JobState.STARTING and decision.job.state in (JobState.RUNNING, JobState.RECOVERING):
         state = JobState.RECOVERING
         reason = Reason.RECOVERING
         text = "a new coordinator is connecting to its agents"
-    if state is JobState.RECOVERING and seen.report.incidents:
-        text = seen.report.incidents[-1].message
-    d.set_job_state(state, reason, seen.report.message or text)
+    if state is JobState.RECOVERING and report.incidents:
+        text = report.incidents[-1].message
+    decision.set_job_state(state, reason, report.message or text)
     return True
 
 
@@ -579,54 +564,64 @@ RULES: tuple[Callable[[JobDecision, ObservedGroup], bool], ...] = (
 
 
 def _end(
-    d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool, will_resume: bool = False
+    decision: JobDecision,
+    group: ObservedGroup,
+    grace_s: float,
+    save: bool,
+    will_resume: bool = False,
 ) -> None:
-    """Ask the group to end, and repeat that until its outcome is known or the time limit is
-    reached.
-    """
-    if d.attempt.state is not AttemptState.ENDING:
-        d.set_attempt_state(AttemptState.ENDING)
-        seen = replace(seen, view=replace(seen.view, in_state_s=0.0))
-    # If all ranks have finished, the last checkpoint is being written. A group that never answered
-    # has nothing to save.
-    answered = d.attempt.report_version > 0
-    # A cancel is also how users give up a silent group.
-    responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < END_MARGIN_S
-    saves = answered and (
-        _is_suspending(d) or d.attempt.have_all_ranks_succeeded or (save and responds)
-    )
-    limit_s = (
-        grace_s + (FINAL_SAVE_S if saves else 0.0) + END_MARGIN_S
-        if answered or _is_suspending(d)
-        else NEVER_ANSWERED_S
-    )
-    left_s = (
-        END_MARGIN_S if will_resume and _outwaits_storage(d) else limit_s - seen.view.in_state_s
-    )
-    if _is_over(d, seen.view):
+    """Ask the group to end, in each pass until its outcome is known or the time is up."""
+    if decision.attempt.state is not AttemptState.ENDING:
+        decision.set_attempt_state(AttemptState.ENDING)
+        group = replace(group, view=replace(group.view, in_state_s=0.0))
+    limit_s = _time_to_end_s(decision, grace_s, save)
+    if will_resume and _outwaits_storage(decision):
+        left_s = END_MARGIN_S
+    else:
+        left_s = limit_s - group.view.in_state_s
+    if _is_over(decision, group.view):
         if will_resume:
-            record_loss_while_leaving(d, None)
-        _remove(d, message="its group disappeared before it reported an outcome")
+            record_loss_while_leaving(decision, report=None)
+        _remove(decision, message="its group disappeared before it reported an outcome")
     elif left_s <= 0:
         text = f"its group did not end within {limit_s:g} s"
-        d.tell(EventReason.ENDING, f"{text}; KeepStep removes it")
-        _remove(d, message=text)
+        decision.tell(EventReason.ENDING, f"{text}; KeepStep removes it")
+        _remove(decision, message=text)
     else:
-        d.add_action(EndGroup(d.job.id, d.attempt.number, grace_s, save, will_resume))
-        d.look_again(d.now + left_s)
+        decision.add_action(
+            EndGroup(decision.job.id, decision.attempt.number, grace_s, save, will_resume)
+        )
+        decision.look_again(decision.now + left_s)
 
 
-def _remove(d: JobDecision, outcome: Outcome | None = None, **facts: Any) -> None:
-    # By the server, so no report says why.
-    if d.attempt.reason == facts.get("reason", d.attempt.reason) == Reason.PREEMPTED:
+def _time_to_end_s(decision: JobDecision, grace_s: float, save: bool) -> float:
+    """Return how long the group may take to end before it is removed."""
+    has_answered = decision.attempt.report_version > 0
+    if not has_answered:  # so it has nothing to save
+        return grace_s + END_MARGIN_S if _is_suspending(decision) else NEVER_ANSWERED_S
+    # A cancel is also how users give up a silent group.
+    responds = _has_responded(decision, within_s=END_MARGIN_S)
+    # If all ranks have finished, the last checkpoint is being written.
+    if _is_suspending(decision) or decision.attempt.have_all_ranks_succeeded or (save and responds):
+        return grace_s + FINAL_SAVE_S + END_MARGIN_S
+    return grace_s + END_MARGIN_S
+
+
+def _remove(decision: JobDecision, outcome: Outcome | None = None, **facts: Any) -> None:
+    # If the server has preempted the job, no report says why.
+    if decision.attempt.reason == facts.get("reason", decision.attempt.reason) == Reason.PREEMPTED:
         facts["message"] = "; ".join(filter(None, (OVERSTAYED, facts.get("message"))))
-    d.set_attempt_state(AttemptState.REMOVING, outcome=outcome, **{"ended_at": d.now, **facts})
-    d.add_action(RemoveGroup(d.job.id, d.attempt.number))
+    decision.set_attempt_state(
+        AttemptState.REMOVING, outcome=outcome, **{"ended_at": decision.now, **facts}
+    )
+    decision.add_action(RemoveGroup(decision.job.id, decision.attempt.number))
 
 
-def _handle_removal(d: JobDecision, view: GroupView, removed: bool, problem: str | None) -> None:
-    job = d.job
-    attempt = d.attempt
+def _handle_removal(
+    decision: JobDecision, view: GroupView, removed: bool, problem: str | None
+) -> None:
+    job = decision.job
+    attempt = decision.attempt
     unsettled = attempt.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED)
     out_of_reach = (
         view.presence is GroupPresence.ABSENT
@@ -640,63 +635,81 @@ def _handle_removal(d: JobDecision, view: GroupView, removed: bool, problem: str
         and job.state is not JobState.CANCELLING
     )
     if cancelled_late:
-        d.set_job_state(
+        decision.set_job_state(
             JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancel requested; removing its resources"
         )
     elif (
         out_of_reach
         and not has_no_ranks_left(attempt)
-        and not _is_over(d, view)
+        and not _is_over(decision, view)
         and problem is None
     ):
         # Everything reachable is removed. The rest ends on its own, and is removed again once it
         # must have ended.
         _explain_slow_removal(
-            d,
+            decision,
             "lost a node; if the node is only disconnected, "
             "its ranks end on their own within seconds",
         )
         return
     elif removed and view.presence is GroupPresence.ABSENT:
-        d.set_attempt_state(AttemptState.ENDED)
-        give_up_verdicts(d)
+        decision.set_attempt_state(AttemptState.ENDED)
+        give_up_verdicts(decision)
         if not job.state.final:
-            _settle(d)
+            _settle(decision)
         return
     elif problem is not None:
-        _explain_slow_removal(d, f"cannot be removed yet: {problem}; KeepStep tries again")
-    d.add_action(RemoveGroup(job.id, attempt.number))
+        _explain_slow_removal(decision, f"cannot be removed yet: {problem}; KeepStep tries again")
+    decision.add_action(RemoveGroup(job.id, attempt.number))
 
 
-def _explain_slow_removal(d: JobDecision, why: str) -> None:
+def _explain_slow_removal(decision: JobDecision, why: str) -> None:
     """Explain the delay. The job's state stays, because ranks may still be running."""
-    if not d.job.state.final:
-        d.set_job_state(d.job.state, Reason.NOT_REMOVED, f"attempt {d.attempt.number} {why}")
+    if not decision.job.state.final:
+        decision.set_job_state(
+            decision.job.state, Reason.NOT_REMOVED, f"attempt {decision.attempt.number} {why}"
+        )
 
 
-def _settle(d: JobDecision) -> None:
+def _settle(decision: JobDecision) -> None:
     """Set the job's next state after its attempt was removed completely."""
-    if has_made_progress(d.job, d.attempt):
-        d.learn(stalled=0)
-    job = d.job
-    attempt = d.attempt
+    if has_made_progress(decision.job, decision.attempt):
+        decision.learn(stalled=0)
+    _set_next_state(decision)
+    turn = replace(
+        decision.job.turn,
+        claim=None,
+        trains_since=None,
+        stays_until=None,
+        held_since=None,
+        unable_to_save=None,
+    )
+    decision.learn(unreachable_since=None, saving=None, turn=turn)
+
+
+def _set_next_state(decision: JobDecision) -> None:
+    job = decision.job
+    attempt = decision.attempt
     if attempt.outcome is Outcome.SUCCEEDED:
-        d.set_job_state(
+        decision.set_job_state(
             JobState.SUCCEEDED, Reason.COMPLETED, attempt.message, ended_at=attempt.ended_at
         )
     elif job.state is JobState.CANCELLING and job.is_at_target:
-        d.set_job_state(
-            JobState.SUCCEEDED, Reason.COMPLETED, "reached the target of its study", ended_at=d.now
+        decision.set_job_state(
+            JobState.SUCCEEDED,
+            Reason.COMPLETED,
+            "reached the target of its study",
+            ended_at=decision.now,
         )
     elif job.state is JobState.CANCELLING:
-        d.set_job_state(
+        decision.set_job_state(
             JobState.CANCELLED,
             Reason.CANCELLED,
             f"cancelled; all its processes have ended{unsaved_remark(job, attempt)}",
-            ended_at=d.now,
+            ended_at=decision.now,
         )
     elif attempt.outcome is Outcome.FAILED or attempt.reason == Reason.RUN_TIMEOUT:
-        d.set_job_state(
+        decision.set_job_state(
             JobState.FAILED,
             attempt.reason,
             attempt.message + unsaved_remark(job, attempt),
@@ -704,32 +717,31 @@ def _settle(d: JobDecision) -> None:
         )
     elif job.is_paused_by_verification:
         suspend_job(
-            d,
+            decision,
             f"suspended, because {WHY_PAUSED}; "
             f"read its warning, and run `keepstep resume {job.id}` to train on",
         )
     elif job.desired is DesiredJobState.SUSPEND:
-        suspend_job(d, "suspended; all its processes have ended")
-    elif hold := (make_rung_hold(job) if attempt.reason == Reason.AT_RUNG else d.hold):
-        keep_held(d, hold)
+        suspend_job(decision, "suspended; all its processes have ended")
+    else:
+        _hold_or_requeue(decision)
+
+
+def _hold_or_requeue(decision: JobDecision) -> None:
+    job = decision.job
+    attempt = decision.attempt
+    hold = make_rung_hold(job) if attempt.reason == Reason.AT_RUNG else decision.hold
+    if hold:
+        keep_held(decision, hold)
     elif attempt.reason == Reason.SUSPEND_REQUESTED:
-        resume_job(d, "resumed while it was being suspended; waiting for nodes")
+        resume_job(decision, "resumed while it was being suspended; waiting for nodes")
     elif attempt.reason in REQUEUED:
-        requeue_job(d)
+        requeue_job(decision)
     elif attempt.reason == Reason.TAKEN_DOWN:
-        d.set_job_state(
+        decision.set_job_state(
             JobState.PENDING,
             Reason.RESUMED,
             f"waiting for nodes after `keepstep down` or a shutdown; {describe_resume_point(job)}",
         )
     else:
-        relaunch_job(d)
-    turn = replace(
-        d.job.turn,
-        claim=None,
-        trains_since=None,
-        stays_until=None,
-        held_since=None,
-        unable_to_save=None,
-    )
-    d.learn(unreachable_since=None, saving=None, turn=turn)
+        relaunch_job(decision)

@@ -39,13 +39,14 @@ from workers.policy.model.causes import FailureCause
 
 CRASHES = 3  # on one node, and so many times as many as on any other
 RETURNED_CRASHES = 2  # on its successor; one may be chance
-KEPT_CRASHES = KEPT_RESULTS = 8
+KEPT_CRASHES = 8
+KEPT_RESULTS = 8
 PROOF_GAPS = 5  # random crashes pause for so many times the longer of two gaps in 1 of 21 cases
 MIN_PROOF_S = 60.0
 LONG_WAIT_S = 600.0  # of slow training; a free node is warm sooner
 REST_S = DAY  # after a move that did not help
 
-NodesByRank = Mapping[int, NodePlace]  # by rank
+NodesByRank = Mapping[int, NodePlace]
 
 
 def find_unwanted_node(job: Job, attempt: Attempt, now: float) -> int | None:
@@ -64,38 +65,35 @@ def _moves_without_loss(job: Job) -> bool:
     return job.turn.can_resume is not False and job.protection.report == SNAPSHOTS
 
 
-def watch_nodes(d: JobDecision, report: GroupReport, has_new_stage: bool) -> None:
+def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool) -> None:
     """Begin, follow and judge the job's trial move. Job and attempt know the report already."""
-    if d.job.spec.trial:  # a move would spoil its measurement
+    if decision.job.spec.trial:  # a move would spoil its measurement
         return
-    history = _add_crashes(d, d.job.turn.node_history, report.incidents)
+    history = _add_crashes(decision, decision.job.turn.node_history, report.incidents)
     if has_new_stage:
-        history = _forget_speed(d, history, history.speed.ranks)
+        history = _forget_speed(decision, history, history.speed.ranks)
     # The names in a report are not validated.
-    held = {place.index: place for place in d.attempt.nodes}
+    held = {place.index: place for place in decision.attempt.nodes}
     ranks = [
-        r
-        for r in d.attempt.ranks
-        if not r.serves and r.generation == report.generation and r.node_index in held
+        rank
+        for rank in decision.attempt.ranks
+        if not rank.serves and rank.generation == report.generation and rank.node_index in held
     ]
     places = {rank.rank: held[rank.node_index] for rank in ranks}
     if report.phase is GroupPhase.RUNNING and ranks:
         if len(ranks) != history.speed.ranks:
-            history = _forget_speed(d, history, len(ranks))
-        history = replace(history, speed=sample_speed(d, history.speed, ranks))
-    if report.phase in (GroupPhase.RUNNING, GroupPhase.RECOVERING) and _has_all_ranks(
-        d.attempt, report
-    ):
+            history = _forget_speed(decision, history, len(ranks))
+        history = replace(history, speed=sample_speed(decision, history.speed, ranks))
+    is_active = report.phase in (GroupPhase.RUNNING, GroupPhase.RECOVERING)
+    if is_active and _has_all_ranks(decision.attempt, report):
         if history.move is not None:
             follow = _judge_move if history.move.successor else _await_move
-            history = follow(d, history, history.move, places)
-        history = replace(
-            history,
-            move=_move_for_crashes(d, history, places)
-            or _move_for_speed(d, history, places)
-            or history.move,
-        )
-    d.learn(turn=replace(d.job.turn, node_history=history))
+            history = follow(decision, history, history.move, places)
+        new_move = _move_for_crashes(decision, history, places)
+        if new_move is None:
+            new_move = _move_for_speed(decision, history, places)
+        history = replace(history, move=new_move or history.move)
+    decision.learn(turn=replace(decision.job.turn, node_history=history))
 
 
 def _has_all_ranks(attempt: Attempt, report: GroupReport) -> bool:
@@ -104,15 +102,15 @@ def _has_all_ranks(attempt: Attempt, report: GroupReport) -> bool:
     return report.nodes is not None and report.nodes.lineup == frozenset(reporting)
 
 
-def _trained_s(d: JobDecision) -> float:
-    return d.job.pace.total.stepping_s
+def _trained_s(decision: JobDecision) -> float:
+    return decision.job.pace.total.stepping_s
 
 
-def _forget_speed(d: JobDecision, history: NodeHistory, ranks: int) -> NodeHistory:
+def _forget_speed(decision: JobDecision, history: NodeHistory, ranks: int) -> NodeHistory:
     move = None if history.move and history.move.is_for_speed else history.move
     # Until then, earlier steps or the warm-up decide the median.
-    steps = d.job.pace.total.steps + RING // 2
-    return replace(history, speed=SpeedSamples(ranks, _trained_s(d), steps), move=move)
+    steps = decision.job.pace.total.steps + RING // 2
+    return replace(history, speed=SpeedSamples(ranks, _trained_s(decision), steps), move=move)
 
 
 def _is_crash(incident: Incident) -> bool:
@@ -125,30 +123,32 @@ def _is_crash(incident: Incident) -> bool:
 
 
 def _add_crashes(
-    d: JobDecision, history: NodeHistory, incidents: Sequence[Incident]
+    decision: JobDecision, history: NodeHistory, incidents: Sequence[Incident]
 ) -> NodeHistory:
     """Count an incident once it is closed, because its blame may change until then.
 
     Those that one recovery closes count once.
     """
     closed = (
-        one
-        for one in incidents
-        if one.recovered_at is not None and one.key > history.incidents_seen
+        incident
+        for incident in incidents
+        if incident.recovered_at is not None and incident.key > history.incidents_seen
     )
     new = list(filter(_is_crash, closed))
     added = {
-        one.recovered_at: CrashRecord(one.blamed_node, d.now, _trained_s(d))
-        for one in new
-        if one.blamed_node
+        incident.recovered_at: CrashRecord(incident.blamed_node, decision.now, _trained_s(decision))
+        for incident in new
+        if incident.blamed_node
     }
     crashes = tuple(
-        crash for crash in (*history.crashes, *added.values()) if d.now - crash.at < STRIKE_LIFE_S
+        crash
+        for crash in (*history.crashes, *added.values())
+        if decision.now - crash.at < STRIKE_LIFE_S
     )
     return replace(
         history,
         crashes=crashes[-KEPT_CRASHES:],
-        incidents_seen=max((one.key for one in new), default=history.incidents_seen),
+        incidents_seen=max((incident.key for incident in new), default=history.incidents_seen),
     )
 
 
@@ -156,46 +156,48 @@ def _add_crashes(
 
 
 def _move_for_crashes(
-    d: JobDecision, history: NodeHistory, places: NodesByRank
+    decision: JobDecision, history: NodeHistory, places: NodesByRank
 ) -> TrialMove | None:
     move = history.move
     if len(history.crashes) < CRASHES or (move and not move.successor and not move.is_for_speed):
         return None
     (node_id, count), *others = Counter(crash.node_id for crash in history.crashes).most_common(2)
-    if (
-        count < CRASHES * (others[0][1] if others else 1)
-        or (rank := _find_rank(places, node_id)) is None
-    ):
+    runner_up_count = others[0][1] if others else 1
+    if count < CRASHES * runner_up_count:
+        return None
+    rank = _find_rank(places, node_id)
+    if rank is None:
         return None
     if any(
         result.node_id == node_id and not result.is_for_speed
-        for result in _recent_vain_moves(d, history)
+        for result in _recent_vain_moves(decision, history)
     ):
         return None
-    longest_gap_s = max(
-        b - a
-        for a, b in pairwise(
-            crash.trained_s for crash in history.crashes if crash.node_id == node_id
-        )
-    )
-    _announce(d, f"ranks have failed {count} times on node {places[rank].label}")
+    crash_times = [crash.trained_s for crash in history.crashes if crash.node_id == node_id]
+    longest_gap_s = max(later - earlier for earlier, later in pairwise(crash_times))
+    _announce(decision, f"ranks have failed {count} times on node {places[rank].label}")
     return TrialMove(places[rank], rank, max(MIN_PROOF_S, PROOF_GAPS * longest_gap_s))
 
 
-def _move_for_speed(d: JobDecision, history: NodeHistory, places: NodesByRank) -> TrialMove | None:
+def _move_for_speed(
+    decision: JobDecision, history: NodeHistory, places: NodesByRank
+) -> TrialMove | None:
     speed = history.speed
     move = history.move
-    if speed.lost_s < tolerated_loss_s(d.job) or (
-        move and (move.is_for_speed or not move.successor)
-    ):
+    if speed.lost_s < tolerated_loss_s(decision.job):
+        return None
+    if move and (move.is_for_speed or not move.successor):
         return None
     # On any node: many ranks may have more work.
-    if any(result.is_for_speed for result in _recent_vain_moves(d, history)):
+    if any(result.is_for_speed for result in _recent_vain_moves(decision, history)):
         return None
-    if not _moves_without_loss(d.job) or (rank := _find_rank(places, speed.slow_node_id)) is None:
+    if not _moves_without_loss(decision.job):
+        return None
+    rank = _find_rank(places, speed.slow_node_id)
+    if rank is None:
         return None
     _announce(
-        d,
+        decision,
         f"waiting for a slow rank on node {places[rank].label} has cost "
         f"{format_duration(speed.lost_s)}",
     )
@@ -204,7 +206,7 @@ def _move_for_speed(d: JobDecision, history: NodeHistory, places: NodesByRank) -
         rank,
         2 * speed.lost_s,
         slow_step_s=speed.step_times[-1],
-        trained_s=_trained_s(d),
+        trained_s=_trained_s(decision),
     )
 
 
@@ -212,22 +214,24 @@ def _find_rank(places: NodesByRank, node_id: str | None) -> int | None:
     return next((rank for rank, place in places.items() if place.node_id == node_id), None)
 
 
-def _recent_vain_moves(d: JobDecision, history: NodeHistory) -> list[MoveResult]:
+def _recent_vain_moves(decision: JobDecision, history: NodeHistory) -> list[MoveResult]:
     return [
-        result for result in history.results if not result.has_helped and d.now - result.at < REST_S
+        result
+        for result in history.results
+        if not result.has_helped and decision.now - result.at < REST_S
     ]
 
 
-def _announce(d: JobDecision, trouble: str) -> None:
-    when = "as soon as" if _moves_without_loss(d.job) else "at its next failure, if"
-    d.tell(
+def _announce(decision: JobDecision, trouble: str) -> None:
+    when = "as soon as" if _moves_without_loss(decision.job) else "at its next failure, if"
+    decision.tell(
         EventReason.NODES_CHANGING,
         f"{trouble}. The job tries another node {when} one is free, and trains on until then",
     )
 
 
 def _await_move(
-    d: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank
+    decision: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank
 ) -> NodeHistory:
     """Notice that the job has left the node, or that the trouble has ended there."""
     if _find_rank(places, move.node.node_id) is None:
@@ -240,16 +244,17 @@ def _await_move(
         # The job has shrunk, or the node has restarted.
         if successor is None or successor.label == move.node.label:
             return replace(history, move=None)
-        return replace(history, move=replace(move, successor=successor, trained_s=_trained_s(d)))
+        return replace(
+            history, move=replace(move, successor=successor, trained_s=_trained_s(decision))
+        )
     if move.is_for_speed:
         is_over = history.speed.slow_node_id != move.node.node_id
     else:
-        is_over = _has_proof(d, history, move) or all(
-            crash.node_id != move.node.node_id for crash in history.crashes
-        )
+        has_crashes = any(crash.node_id == move.node.node_id for crash in history.crashes)
+        is_over = _has_proof(decision, history, move) or not has_crashes
     if not is_over:
-        return replace(history, move=_report_wait(d, move))
-    d.tell(
+        return replace(history, move=_report_wait(decision, move))
+    decision.tell(
         EventReason.NODES_CHANGING,
         f"node {move.node.label} no longer stands out, so the job stays there",
     )
@@ -260,7 +265,7 @@ def _await_move(
     )
 
 
-def _report_wait(d: JobDecision, move: TrialMove) -> TrialMove:
+def _report_wait(decision: JobDecision, move: TrialMove) -> TrialMove:
     """Warn once if the job cannot leave a slow node.
 
     If that was slow from the start, ``slowdowns`` has no speed to compare with.
@@ -268,11 +273,11 @@ def _report_wait(d: JobDecision, move: TrialMove) -> TrialMove:
     if (
         not move.is_for_speed
         or move.is_wait_reported
-        or _trained_s(d) - move.trained_s < LONG_WAIT_S
+        or _trained_s(decision) - move.trained_s < LONG_WAIT_S
     ):
         return move
-    advice = f"Free or add a node, or see `keepstep usage {d.job.id}`"
-    d.tell(
+    advice = f"Free or add a node, or see `keepstep usage {decision.job.id}`"
+    decision.tell(
         EventReason.SLOWDOWN,
         f"the job keeps waiting for node {move.node.label} in each step, "
         f"and has no other node to try. {advice}",
@@ -283,21 +288,19 @@ def _report_wait(d: JobDecision, move: TrialMove) -> TrialMove:
 # after the move
 
 
-def _has_proof(d: JobDecision, history: NodeHistory, move: TrialMove) -> bool:
+def _has_proof(decision: JobDecision, history: NodeHistory, move: TrialMove) -> bool:
     """Return whether the job has trained for long enough to judge."""
     if move.is_for_speed:
         return (
-            _trained_s(d) - move.trained_s >= move.proof_s
+            _trained_s(decision) - move.trained_s >= move.proof_s
             and len(history.speed.step_times) >= ENOUGH_SAMPLES
         )
-    return (
-        _trained_s(d) - max([move.trained_s, *(crash.trained_s for crash in history.crashes)])
-        >= move.proof_s
-    )
+    quiet_since_s = max([move.trained_s, *(crash.trained_s for crash in history.crashes)])
+    return _trained_s(decision) - quiet_since_s >= move.proof_s
 
 
 def _judge_move(
-    d: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank
+    decision: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank
 ) -> NodeHistory:
     old = move.node
     new = move.successor
@@ -307,40 +310,41 @@ def _judge_move(
     if _find_rank(places, old.node_id) is not None:
         return replace(history, move=None)
     if move.slow_step_s is None:
-        has_followed = (
-            sum(crash.node_id == new.node_id for crash in history.crashes) >= RETURNED_CRASHES
-        )
-        if not (has_followed or _has_proof(d, history, move)):
+        new_crashes = [crash for crash in history.crashes if crash.node_id == new.node_id]
+        has_followed = len(new_crashes) >= RETURNED_CRASHES
+        if not (has_followed or _has_proof(decision, history, move)):
             return history
         has_helped = not has_followed
-    elif _has_proof(d, history, move):
+    elif _has_proof(decision, history, move):
         has_followed = speed.slow_node_id == new.node_id
         has_helped = (
             not has_followed and median(speed.step_times) <= (1 - NOISE_SHARE) * move.slow_step_s
         )
     else:
         return history
-    d.tell(
-        EventReason.NODES_CHANGED,
-        _describe_result(d, move, has_helped, has_followed and new.node_id not in history.avoided),
-    )
-    result = MoveResult((old if has_helped else new).node_id, d.now, move.is_for_speed, has_helped)
+    blames_script = has_followed and new.node_id not in history.avoided
+    text = _describe_result(decision, move, has_helped, blames_script)
+    decision.tell(EventReason.NODES_CHANGED, text)
+    judged_node = old if has_helped else new
+    result = MoveResult(judged_node.node_id, decision.now, move.is_for_speed, has_helped)
     return replace(history, move=None, results=(*history.results, result)[-KEPT_RESULTS:])
 
 
-def _describe_result(d: JobDecision, move: TrialMove, has_helped: bool, blames_script: bool) -> str:
+def _describe_result(
+    decision: JobDecision, move: TrialMove, has_helped: bool, blames_script: bool
+) -> str:
     name = move.node.label
     if has_helped:
         return (
             f"the job has trained well since it left node {name}, so it avoids that node. "
             f"See `keepstep node get {name}`"
         )
-    cause = (
-        " The trouble has followed the rank, so your script or its data is the likely cause."
-        if blames_script
-        else ""
-    )
-    command = f"`keepstep {'usage' if move.is_for_speed else 'incidents'} {d.job.id}`"
+    cause = ""
+    if blames_script:
+        cause = (
+            " The trouble has followed the rank, so your script or its data is the likely cause."
+        )
+    command = f"`keepstep {'usage' if move.is_for_speed else 'incidents'} {decision.job.id}`"
     return (
         f"leaving node {name} did not help.{cause} KeepStep blames no node, "
         f"and does not repeat this move for a day. See {command}"

@@ -31,16 +31,15 @@ def _restores(job: Job, attempt: Attempt) -> bool:
 
 
 def with_lost_work(step: JobUpdate) -> JobUpdate:
-    """Count the unsaved steps of a job that has just failed as lost: in its ledger, and in the
-    incident that ended it.
-    """
+    """Count a newly failed job's unsaved steps as lost, in its ledger and its last incident."""
     job = step.job
     attempt = step.attempt
     if attempt is None or not _restores(job, attempt):
         return step
-    last = [i for i in job.open_incidents[-1:] if i.last_step is not None]
+    last = [incident for incident in job.open_incidents[-1:] if incident.last_step is not None]
     counted = (
-        replace(i, lost_steps=max(0, (i.last_step or 0) - (job.stored_step or 0))) for i in last
+        replace(incident, lost_steps=max(0, (incident.last_step or 0) - (job.stored_step or 0)))
+        for incident in last
     )
     return replace(
         step, incidents=(*step.incidents, *counted), lost_steps=unsaved_steps(job, attempt)
@@ -50,9 +49,10 @@ def with_lost_work(step: JobUpdate) -> JobUpdate:
 def unsaved_remark(job: Job, attempt: Attempt) -> str:
     """Return an addition to the job's last message; empty if every step is saved."""
     steps = unsaved_steps(job, attempt)
-    kept = (
-        "it has no checkpoint"
-        if job.stored_step is None
-        else f"its newest checkpoint has step {job.stored_step}"
-    )
-    return f"; {kept}, so a retry repeats {steps} step{'' if steps == 1 else 's'}" if steps else ""
+    if not steps:
+        return ""
+    if job.stored_step is None:
+        kept = "it has no checkpoint"
+    else:
+        kept = f"its newest checkpoint has step {job.stored_step}"
+    return f"; {kept}, so a retry repeats {steps} step{'' if steps == 1 else 's'}"

@@ -19,42 +19,40 @@ from workers.policy.model.group import KEPT_INCIDENTS
 WHY_PAUSED = "a repeated step had another result, and restart.verification is `pause`"
 
 
-def record_incidents(d: JobDecision, report: GroupReport, changed: Iterable[Incident]) -> None:
+def record_incidents(
+    decision: JobDecision, report: GroupReport, changed: Iterable[Incident]
+) -> None:
     """Save the ``changed`` incidents, and those whose verdict has arrived after they closed."""
     reported = {incident.key: incident for incident in report.incidents}
     waited = [
-        reported.get(incident.key, incident) for incident in d.attempt.intake.awaiting_verdict
+        reported.get(incident.key, incident)
+        for incident in decision.attempt.intake.awaiting_verdict
     ]
     incidents = {incident.key: _add_verdict(incident, report) for incident in (*waited, *changed)}
-    d.record(incidents=tuple(incidents.values()))
+    decision.record(incidents=tuple(incidents.values()))
     waiting = tuple(filter(_awaits_verdict, incidents.values()))[-KEPT_INCIDENTS:]
-    d.learn_attempt(intake=replace(d.attempt.intake, awaiting_verdict=waiting))
+    decision.learn_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=waiting))
 
 
-def give_up_verdicts(d: JobDecision) -> None:
+def give_up_verdicts(decision: JobDecision) -> None:
     """Complete the incidents that still wait for an attempt that has ended."""
     detail = "The attempt ended before a repeated step was compared"
-    d.record(
-        incidents=tuple(
-            mark_unverified(incident, detail) for incident in d.attempt.intake.awaiting_verdict
-        )
-    )
-    d.learn_attempt(intake=replace(d.attempt.intake, awaiting_verdict=()))
+    waiting = decision.attempt.intake.awaiting_verdict
+    decision.record(incidents=tuple(mark_unverified(incident, detail) for incident in waiting))
+    decision.learn_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=()))
 
 
-def pause_if_differs(d: JobDecision, report: GroupReport) -> None:
+def pause_if_differs(decision: JobDecision, report: GroupReport) -> None:
     """Suspend the job as its user would, if its spec asks for that."""
-    job = d.job
+    job = decision.job
     if (
         job.spec.restart.verification != "pause"
         or job.spec.trial
         or job.desired is not DesiredJobState.RUN
     ):
         return
-    if job.paused_attempt == report.attempt or report.outcome in (
-        Outcome.SUCCEEDED,
-        Outcome.FAILED,
-    ):
+    has_final_outcome = report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
+    if job.paused_attempt == report.attempt or has_final_outcome:
         return
     generations = {
         resume.generation
@@ -63,9 +61,9 @@ def pause_if_differs(d: JobDecision, report: GroupReport) -> None:
     }
     if job.paused_attempt == report.attempt - 1:
         # The user asked for this resume, and knew that it may differ.
-        generations.discard(d.attempt.first_generation)
+        generations.discard(decision.attempt.first_generation)
     if generations:
-        d.learn(desired=DesiredJobState.SUSPEND, paused_attempt=report.attempt)
+        decision.learn(desired=DesiredJobState.SUSPEND, paused_attempt=report.attempt)
 
 
 def _awaits_verdict(incident: Incident) -> bool:
@@ -93,8 +91,9 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
 
 
 def _apply_resume(incident: Incident, resume: ResumeResult, is_counted: bool) -> Incident:
-    """``is_counted``: its steps are already divided, perhaps by an earlier resume of the same
-    outage.
+    """Add the verdict, and divide the repeated steps into lost ones and those for verification.
+
+    ``is_counted``: they are already divided, perhaps by an earlier resume of the same outage.
     """
     incident = replace(
         incident, verification=resume.verification, verification_detail=resume.verification_detail
