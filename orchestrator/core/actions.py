@@ -41,9 +41,7 @@ class GrantNodes:
 
 @dataclass(frozen=True)
 class EndGroup:
-    """Ask the coordinator to end its ranks, and to save their newest state to storage first if
-    ``save``.
-    """
+    """Ask the coordinator to end its ranks. ``save``: store their newest state first."""
 
     job_id: str
     attempt: int
@@ -102,6 +100,8 @@ class JobUpdate:
 
 @dataclass(frozen=True)
 class ReconcilePlan:
+    """What one pass of the reconciler saves and does."""
+
     steps: tuple[JobUpdate, ...]
     look_again_at: float | None  # Unix seconds; None: only when something changes
     sweep: tuple[RemoveGroup, ...] = ()  # stray groups to remove

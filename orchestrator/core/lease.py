@@ -37,37 +37,30 @@ class LeaderLease:
 
 @dataclass(frozen=True)
 class LeaseObservation:
-    """The lease as last read, and since when it has not changed, in seconds of the watcher's
-    monotonic clock.
-    """
+    """The lease as last read, and since when it has not changed."""
 
     lease: LeaderLease
-    since: float
+    since: float  # seconds of the watcher's monotonic clock
 
 
 def observe_lease(
     before: LeaseObservation | None, lease: LeaderLease, now: float
 ) -> LeaseObservation:
     """Update the watch with a ``lease`` that was read at ``now``."""
-    still = before is not None and (before.lease.fence, before.lease.beats) == (
-        lease.fence,
-        lease.beats,
-    )
-    return LeaseObservation(lease, before.since if before is not None and still else now)
+    if before is None or before.lease.fence != lease.fence or before.lease.beats != lease.beats:
+        return LeaseObservation(lease, since=now)
+    return LeaseObservation(lease, since=before.since)
 
 
 def can_take_lease(watched: LeaseObservation, cluster: str, now: float) -> bool:
-    """Return whether a server of ``cluster`` may take the lease: it was released or has expired,
-    and no jobs run in another cluster.
-    """
-    lease = watched.lease
-    return not is_foreign_lease(lease, cluster) and (
-        lease.holder is None or now - watched.since >= LEASE_S
-    )
+    """Return whether a server of ``cluster`` may take the lease."""
+    if is_foreign_lease(watched.lease, cluster):
+        return False
+    is_released = watched.lease.holder is None
+    has_expired = now - watched.since >= LEASE_S
+    return is_released or has_expired
 
 
 def is_foreign_lease(lease: LeaderLease, cluster: str) -> bool:
-    """Return whether jobs may run in another cluster, where a server of ``cluster`` cannot see
-    them.
-    """
+    """Return whether jobs may run in another cluster, unseen by a server of ``cluster``."""
     return lease.cluster not in (None, cluster)

@@ -65,19 +65,13 @@ def plan_jobs(
         if job.id not in resting.steady and job.id not in orphaned and job.id not in broken:
             resting.add(job, steps[job.id], world, now)
     owners = {job.id: job for job in awake if job.id in orphaned}
+    deadlines = (step.job.look_again_at for step in steps.values())
     return ReconcilePlan(
         steps=tuple(steps.values()),
-        look_again_at=min(
-            (
-                step.job.look_again_at
-                for step in steps.values()
-                if step.job.look_again_at is not None
-            ),
-            default=None,
-        ),
+        look_again_at=min((at for at in deadlines if at is not None), default=None),
         sweep=tuple(
-            spare_snapshots(RemoveGroup(*key), owners.get(key[0]))
-            for key in sorted(world.orphaned_groups)
+            spare_snapshots(RemoveGroup(job_id, number), owners.get(job_id))
+            for job_id, number in sorted(world.orphaned_groups)
         ),
         broken=broken,
         demand=decided.demand,
@@ -99,10 +93,7 @@ def _decide_each(
     for job in jobs:
         key = (job.id, job.attempt)
         if job.id in orphaned and key not in world.groups:  # wait until its stray group is removed
-            problem = next(
-                (text for (job_id, _), text in world.removal_problems.items() if job_id == job.id),
-                None,
-            )
+            problem = _find_removal_problem(job, world)
             if problem is not None and job.state is JobState.PENDING:
                 steps[job.id] = inactive_jobs.wait_for_stray_group(
                     job, world.attempts.get(job.id), problem, now
@@ -112,15 +103,21 @@ def _decide_each(
         else:
             try:
                 must_leave = key in victims and has_overstayed(job, now)
-                steps[job.id] = update_snapshot_site(
-                    _decide(job, world, now, roots, must_leave), world.nodes, now
-                )
+                step = _decide(job, world, now, roots, must_leave)
+                steps[job.id] = update_snapshot_site(step, world.nodes, now)
             except Exception as error:
                 broken[job.id] = (
                     "KeepStep cannot decide what to do with this job and leaves it alone: "
                     f"{type(error).__name__}: {error}"
                 )
     return steps, broken
+
+
+def _find_removal_problem(job: Job, world: ClusterView) -> str | None:
+    for (job_id, _), problem in world.removal_problems.items():
+        if job_id == job.id:
+            return problem
+    return None
 
 
 def _add_copies(
@@ -131,9 +128,8 @@ def _add_copies(
     Return an error under an empty job id, because all jobs can go on without them.
     """
     try:
-        steps.update(
-            assign_holders(steps, world, decided.schedule.placed if decided.schedule else {}, now)
-        )
+        placed = decided.schedule.placed if decided.schedule else {}
+        steps.update(assign_holders(steps, world, placed, now))
     except Exception as error:
         return {
             "": (
@@ -208,15 +204,14 @@ def _decide(
 
 def _find_victims(jobs: Iterable[Job], now: float) -> set[tuple[str, int]]:
     """Return the attempts that saved claims want to end by now."""
-    claims = (
-        claim for job in jobs if (claim := job.turn.claim) and claim.binds and claim.due_at <= now
-    )
-    return {
-        (one.job_id, one.attempt)
-        for claim in claims
-        for one in claim.evictions
-        if one.remedy is EvictionKind.SUSPEND
-    }
+    victims: set[tuple[str, int]] = set()
+    for job in jobs:
+        claim = job.turn.claim
+        if claim and claim.binds and claim.due_at <= now:
+            for eviction in claim.evictions:
+                if eviction.remedy is EvictionKind.SUSPEND:
+                    victims.add((eviction.job_id, eviction.attempt))
+    return victims
 
 
 def _apply_updates(
@@ -252,9 +247,7 @@ def _share_nodes(
     now: float,
     roots: StorageLayout,
 ) -> dict[str, JobUpdate]:
-    """Return the steps that the scheduler changes: of waiting jobs, and of those that get or give
-    up nodes.
-    """
+    """Return the scheduler's steps for waiting jobs, and for those that get or give up nodes."""
     changed = grant_nodes(steps, world, decided, now, roots)
     for job_id, answer in decided.answers.items():
         job = steps[job_id].job
@@ -262,7 +255,6 @@ def _share_nodes(
         if isinstance(answer, JobPlacement):
             changed[job_id] = inactive_jobs.place_job(job, attempt, answer, now, roots)
         else:
-            changed[job_id] = with_claim_event(
-                inactive_jobs.keep_waiting(job, attempt, answer, now), job, decided, now
-            )
+            step = inactive_jobs.keep_waiting(job, attempt, answer, now)
+            changed[job_id] = with_claim_event(step, job, decided, now)
     return changed
