@@ -33,7 +33,9 @@ TaskSubmitter = Callable[[Callable[[], bool]], "Future[bool]"]
 
 
 class ActionExecutor:
-    """``require`` returns the lease's fence or raises LeaseLost. ``submit`` is a thread pool's.
+    """Runs actions in threads, and collects their results for the next pass.
+
+    ``require`` returns the lease's fence or raises LeaseLost. ``submit`` is a thread pool's.
 
     After a group is removed, ``settle`` is called with its job's id and ``wake`` is set, because
     another job may wait for the nodes.
@@ -70,9 +72,7 @@ class ActionExecutor:
                     future.add_done_callback(self._removed)
 
     def collect(self) -> tuple[frozenset[AttemptKey], dict[AttemptKey, str]]:
-        """Return which groups were removed since the last call, and why the removal of others
-        failed.
-        """
+        """Return the groups removed since the last call, and why other removals failed."""
         removed: set[AttemptKey] = set()
         problems: dict[AttemptKey, str] = {}
         for key, (action, future) in list(self._running.items()):
@@ -92,7 +92,7 @@ class ActionExecutor:
         if error is None:
             return None if future.result() else "Ray still lists its actors or its placement group"
         name = type(action).__name__
-        (job_id, attempt) = _key(action)
+        job_id, attempt = _key(action)
         about = {"job": job_id, "attempt": attempt}
         if isinstance(error, Unavailable | LeaseLost | Locked):
             _log.warning("%s: %s; KeepStep tries again", name, error, extra=about)

@@ -28,6 +28,8 @@ STUCK_S = 60.0
 
 
 class LeaderElector:
+    """Competes for the lease, and says whether this server may act."""
+
     def __init__(
         self,
         leases: LeaseStore,
@@ -62,9 +64,10 @@ class LeaderElector:
     def fence(self) -> int | None:
         """This server's fencing token; None: it does not lead."""
         mine = self._mine
-        if mine is None or not (self._sole or self._monotonic() - self._renewed_at < HOLD_S):
+        if mine is None:
             return None
-        return mine.fence
+        is_valid = self._sole or self._monotonic() - self._renewed_at < HOLD_S
+        return mine.fence if is_valid else None
 
     def require(self) -> int:
         """Return the fencing token. Raises LeaseLost if this server does not lead."""

@@ -38,6 +38,8 @@ from orchestrator.services.observer import ClusterObserver
 from orchestrator.services.secrets import JobSecrets
 
 _log = logging.getLogger(__name__)
+
+# Requests to the autoscaler
 EVERY_S = 5.0  # between two requests; the autoscaler looks this often
 REPEAT_S = 60.0  # a restarted Ray has forgotten the request
 
@@ -72,7 +74,7 @@ class ReconcilerStats:
 
 
 class Reconciler:
-    """Setting ``wake`` starts the next pass at once."""
+    """Runs the passes of the control loop. Setting ``wake`` starts the next one at once."""
 
     def __init__(
         self,
@@ -96,9 +98,9 @@ class Reconciler:
         warm_up_pass: WarmUpPass | None = None,
         member_ended: Callable[[], None] = lambda: None,
     ) -> None:
-        """``settle``, ``submit``, ``with_user``: see Executor.
+        """``settle``, ``submit``, ``with_user``: see ``ActionExecutor``.
 
-        ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None: no rules.
+        ``ranks_may_outlive_ray``: see ``ClusterObserver``. ``node_pass``: None: no node rules.
         """
         self._store = store
         self._clock = clock
@@ -120,7 +122,8 @@ class Reconciler:
         self._executor = ActionExecutor(
             groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user
         )
-        self._node_pass, self._autoscaling = node_pass, DemandReporter(nodes, self._pool.submit)
+        self._node_pass = node_pass
+        self._autoscaling = DemandReporter(nodes, self._pool.submit)
         self._cost_pass = cost_pass
         self._resting = RestingJobs()
         self._warm_up_pass = warm_up_pass
@@ -204,9 +207,8 @@ class Reconciler:
             _log.error("%s", error, extra={"job": job_id})
         done, conflicts = self._save(decided, fence)
         self.last_pass_at = self._clock.now()
-        self._executor.start(
-            [*(action for step in done for action in step.actions), *decided.sweep]
-        )
+        actions = [action for step in done for action in step.actions]
+        self._executor.start([*actions, *decided.sweep])
         if world.nodes is not None:
             self._autoscaling.ask_for(decided.demand, now)
         self._warm_free_nodes(world, now)
@@ -216,8 +218,9 @@ class Reconciler:
         return min(_pause(decided, world, now), IDLE_S if self._node_pass is None else NODES_S)
 
     def _without_failed_reports(self, world: ClusterView) -> ClusterView:
-        """Decide without the report that may have caused a failure, so that no report can block a
-        cancel, a limit or the bill.
+        """Leave out the reports that may have caused a failure in the last pass.
+
+        So no report can block a cancel, a limit or the bill.
         """
         problem = "the server could not process it, and its log says why"
         refused = {
@@ -256,9 +259,8 @@ class Reconciler:
     def _warm_free_nodes(self, world: ClusterView, now: float) -> None:
         try:
             if self._warm_up_pass is not None:
-                self._warm_up_pass.run(
-                    world, self._node_pass.reports if self._node_pass else {}, now
-                )
+                reports = self._node_pass.reports if self._node_pass else {}
+                self._warm_up_pass.run(world, reports, now)
         except Exception:
             self._errors += 1
             _log.exception("KeepStep cannot warm free nodes, so they may take over more slowly")
@@ -315,10 +317,10 @@ def _has_state_changed(step: JobUpdate, before: Job, world: ClusterView) -> bool
     """Return whether a state changed, so that the next pass should follow at once."""
     if not step.changed:
         return False
+    if before.state is not step.job.state:
+        return True
     old = world.attempts.get(step.job.id)
-    return before.state is not step.job.state or (
-        step.attempt is not None and (old is None or old.state is not step.attempt.state)
-    )
+    return step.attempt is not None and (old is None or old.state is not step.attempt.state)
 
 
 def _pause(decided: ReconcilePlan, world: ClusterView, now: float) -> float:
@@ -333,14 +335,17 @@ def _pause(decided: ReconcilePlan, world: ClusterView, now: float) -> float:
         and step.attempt.state is AttemptState.ACTIVE
         for step in live
     )
-    pause = IDLE_S if not live else SETTLED_S if settled else UNSETTLED_S
-    waiting = any(job.state is JobState.PENDING for job in world.jobs)
-    pause = min(pause, SETTLED_S) if waiting else pause
-    return (
-        pause
-        if decided.look_again_at is None
-        else max(SOON_S, min(pause, decided.look_again_at - now))
-    )
+    if not live:
+        pause = IDLE_S
+    elif settled:
+        pause = SETTLED_S
+    else:
+        pause = UNSETTLED_S
+    if any(job.state is JobState.PENDING for job in world.jobs):
+        pause = min(pause, SETTLED_S)
+    if decided.look_again_at is None:
+        return pause
+    return max(SOON_S, min(pause, decided.look_again_at - now))
 
 
 class DemandReporter:
@@ -355,11 +360,11 @@ class DemandReporter:
 
     def ask_for(self, demand: ClusterDemand, now: float) -> None:
         waited_s = abs(now - self._asked_at)
-        is_due = waited_s >= EVERY_S and (
-            demand != self._known or (bool(demand) and waited_s >= REPEAT_S)
-        )
+        needs_repeat = bool(demand) and waited_s >= REPEAT_S
+        is_due = waited_s >= EVERY_S and (demand != self._known or needs_repeat)
         if is_due and (self._call is None or self._call.done()):
-            self._asked_at, self._call = now, self._submit(lambda: self._send(demand))
+            self._call = self._submit(lambda: self._send(demand))
+            self._asked_at = now
 
     def _send(self, demand: ClusterDemand) -> bool:
         self._known = None
