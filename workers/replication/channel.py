@@ -30,8 +30,9 @@ T = TypeVar("T")
 
 
 class PeerChannel:
-    """Every method raises ConnectionError if the other end is gone, silent or speaks nonsense.
+    """Sends and receives messages and raw bytes on one connection.
 
+    Every method raises ConnectionError if the other end is gone, silent or speaks nonsense.
     Then close the channel.
     """
 
@@ -39,21 +40,19 @@ class PeerChannel:
         self._socket = connection
         connection.setblocking(True)  # with Python's timeouts, MSG_WAITALL would not wait
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        seconds, microseconds = divmod(round(silence_s * 1e6), 10**6)
+        timeout = struct.pack("ll", seconds, microseconds)
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-            connection.setsockopt(
-                socket.SOL_SOCKET, option, struct.pack("ll", *divmod(round(silence_s * 1e6), 10**6))
-            )
+            connection.setsockopt(socket.SOL_SOCKET, option, timeout)
 
     @classmethod
     def open(cls, address: PeerAddress, silence_s: float = SILENCE_S) -> PeerChannel:
         """Connect to the agent at ``address``."""
         with _as_connection_error():
-            return cls(
-                open_connection(
-                    address.host, address.port, address.token, AGENT_GREETING, silence_s
-                ),
-                silence_s,
+            connection = open_connection(
+                address.host, address.port, address.token, AGENT_GREETING, silence_s
             )
+            return cls(connection, silence_s)
 
     def close(self) -> None:
         self._socket.close()

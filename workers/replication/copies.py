@@ -35,24 +35,17 @@ _FILE = re.compile(r"snap-(\d+)-\d")
 def list_copies(shm: Path) -> tuple[SnapshotCopy, ...]:
     """List the copies on this node, without verifying them."""
     folders = NodeFiles(Path(glob.escape(str(shm)))).copies("*")
-    headers = [
-        (path, read_header(path))
-        for path in map(Path, glob.glob(str(NodeFiles(folders).snapshot("*", 0))))
-    ]
-    usable = [
-        h
-        for path, h in headers
-        if h
-        and h.valid
-        and h.state in (COMPLETE, OWN_ONLY)
-        and path == copy_path(shm, h.rank, h.step)
-    ]
-    return tuple(
-        sorted(
-            (SnapshotCopy(h.rank, h.step, h.complete, h.world_size) for h in usable),
-            key=lambda c: (c.step, c.rank),
-        )
-    )
+    pattern = str(NodeFiles(folders).snapshot("*", 0))
+    copies = []
+    for path in map(Path, glob.glob(pattern)):
+        header = read_header(path)
+        if not header or not header.valid or header.state not in (COMPLETE, OWN_ONLY):
+            continue
+        if path == copy_path(shm, header.rank, header.step):
+            copies.append(
+                SnapshotCopy(header.rank, header.step, header.complete, header.world_size)
+            )
+    return tuple(sorted(copies, key=lambda copy: (copy.step, copy.rank)))
 
 
 def store_local_state(shm: Path, header: SlotHeader, data: bytes) -> None:
@@ -80,9 +73,12 @@ def convert_slots_to_copies(shm: Path, ranks: Collection[int], world_size: int) 
 
     Call it while no rank runs.
     """
-    for path, rank in [
-        (shm / name, int(file[1])) for name in _names(shm) if (file := _FILE.fullmatch(name))
-    ]:
+    for name in _names(shm):
+        match = _FILE.fullmatch(name)
+        if not match:
+            continue
+        path = shm / name
+        rank = int(match[1])
         header = read_header(path)
         if header is None or not header.complete or header.rank != rank:
             if rank not in ranks:
@@ -94,12 +90,13 @@ def convert_slots_to_copies(shm: Path, ranks: Collection[int], world_size: int) 
 
 
 def prune_copies(shm: Path, ranks: Collection[int], world_size: int, step: int) -> None:
-    """Remove the copies that are of no use once all ranks can restore ``step``: newer ones, and
-    older ones that only fill the memory.
+    """Remove the copies that are of no use once all ranks can restore ``step``.
+
+    These are the newer ones, and older ones that only fill the memory.
     """
-    useful = {c.step for c in list_copies(shm) if c.step <= step} - (
-        _list_reassigned_steps(shm, ranks, world_size) - {step}
-    )
+    up_to_step = {copy.step for copy in list_copies(shm) if copy.step <= step}
+    reassigned = _list_reassigned_steps(shm, ranks, world_size) - {step}
+    useful = up_to_step - reassigned
     _drop(shm, _steps(shm) - set(sorted(useful)[-KEPT_STEPS:]))
 
 
@@ -114,9 +111,9 @@ def drop_reassigned_copies(shm: Path, ranks: Collection[int], world_size: int) -
 
 def _list_reassigned_steps(shm: Path, ranks: Collection[int], world_size: int) -> set[int]:
     return {
-        c.step
-        for c in list_copies(shm)
-        if c.world_size != world_size or (c.whole and c.rank not in ranks)
+        copy.step
+        for copy in list_copies(shm)
+        if copy.world_size != world_size or (copy.whole and copy.rank not in ranks)
     }
 
 

@@ -79,7 +79,7 @@ class _OutgoingSnapshot:
 
 
 class CopySender:
-    """Lasts for one generation and one holder.
+    """Sends snapshots to one copy holder during one generation.
 
     ``step``: the newest that the holder has confirmed. ``problem``: why it has given up. Its owner
     keeps ``step_s``, the duration of a step, up to date. The thread calls ``progress`` for the
@@ -159,14 +159,14 @@ class CopySender:
         """
         if self._progress() <= max(self._seat.restored, self.step):
             return 0
-        common = set.intersection(
-            *(
-                {h.step for *_, h in iter_headers(self._shm, [rank]) if h.complete}
-                for rank in self._seat.ranks
-            )
-        )
+        steps_of_ranks = [
+            {header.step for *_, header in iter_headers(self._shm, [rank]) if header.complete}
+            for rank in self._seat.ranks
+        ]
+        common = set.intersection(*steps_of_ranks)
         rounds = self._rounds()
-        if rounds and (call := rounds.call):
+        call = rounds.call if rounds else None
+        if call:
             common &= {call.verdict.agreed}
         return max(common, default=0)
 
@@ -188,25 +188,16 @@ class CopySender:
             if not held and sum(snapshot.header.end for snapshot in snapshots) <= ASIDE_BYTES:
                 snapshots = [_copy_aside(stack, snapshot) for snapshot in snapshots]
             has_sketches = self._send_sketches(channel, step)
-            channel.send(
-                CopyOffer(
-                    self._seat.generation,
-                    self._seat.restored,
-                    tuple(snapshot.header for snapshot in snapshots),
-                )
-            )
+            headers = tuple(snapshot.header for snapshot in snapshots)
+            channel.send(CopyOffer(self._seat.generation, self._seat.restored, headers))
             self.step = _answer_reads(channel, snapshots, is_first=not self.step).step
             self._awaits_sketches = not has_sketches
 
     def _open(self, stack: contextlib.ExitStack, step: int, rank: int) -> _OutgoingSnapshot:
+        address = SectionAddress(step, self._seat.world_size, rank, SectionKind.SHARED)
         try:
-            return _OutgoingSnapshot(
-                *stack.enter_context(
-                    MemorySource(self._shm).opened(
-                        SectionAddress(step, self._seat.world_size, rank, SectionKind.SHARED)
-                    )
-                )
-            )
+            file, header = stack.enter_context(MemorySource(self._shm).opened(address))
+            return _OutgoingSnapshot(file, header)
         except StateError as error:
             raise SnapshotOverwrittenError(OVERTAKEN) from error
 
@@ -247,9 +238,9 @@ def _copy_aside(stack: contextlib.ExitStack, snapshot: _OutgoingSnapshot) -> _Ou
 def _answer_reads(
     channel: PeerChannel, snapshots: Sequence[_OutgoingSnapshot], is_first: bool
 ) -> CopyAck:
-    """Give up early on a first transfer that cannot finish in time, because ranks skip snapshots
-    for it.
+    """Send the ranges that the holder asks for, until it confirms the step.
 
+    Gives up early on a first transfer that cannot finish in time, because ranks skip snapshots.
     Raises StateError, OSError.
     """
     total = sum(snapshot.header.end for snapshot in snapshots)
@@ -258,9 +249,8 @@ def _answer_reads(
     sent = 0
     while isinstance(request := _receive_request(channel, snapshots), ReadRange):
         snapshot = snapshots[request.address.rank]
-        for start, size in list_extents(
-            snapshot.header, request.address.part, request.start, request.size
-        ):
+        extents = list_extents(snapshot.header, request.address.part, request.start, request.size)
+        for start, size in extents:
             for at in range(start, start + size, PIECE_BYTES):
                 snapshot.require_unchanged()
                 spent_s = time.monotonic() - begun

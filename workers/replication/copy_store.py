@@ -1,8 +1,8 @@
 """The copy holder's side of a transfer. ``workers.replication.copy_sender`` is the other one.
 
-    sender: Offer
-    -> holder: Read, and the sender answers with the bytes, as often as needed
-    -> holder: Held
+    sender: CopyOffer
+    -> holder: ReadRange, and the sender answers with the bytes, as often as needed
+    -> holder: CopyAck
 
 A step arrives in a folder of its own, which gets its name among the ``list_copies`` once all ranks
 are verified. It reuses the files of the older of two steps. So the newer one stays whole, and
@@ -64,7 +64,7 @@ class SketchTransfer:
 
 @dataclass(frozen=True)
 class _OfferSource:
-    """The ``Source`` behind an offer.
+    """The ``SnapshotSource`` behind an offer.
 
     Its channel cannot be opened again, so no error is worth a retry.
     """
@@ -85,7 +85,9 @@ class _OfferSource:
 
 
 class CopyStore:
-    """``shortage``: why it has given way.
+    """Receives and keeps the copies on a copy holder.
+
+    ``shortage``: why it has given way.
 
     Its threads call ``make_folder`` before they write, and ``changed`` after urgent news.
 
@@ -214,11 +216,9 @@ class CopyStore:
 
     def _list_folders(self, except_steps: list[int]) -> list[Path]:
         """The folder of an interrupted transfer is among them."""
-        return sorted(
-            set(self._shm.glob(self._files.copies("*").name)).difference(
-                map(self._files.copies, except_steps)
-            )
-        )
+        folders = set(self._shm.glob(self._files.copies("*").name))
+        excepted = {self._files.copies(step) for step in except_steps}
+        return sorted(folders - excepted)
 
     def _recycle(self, kept: list[int]) -> None:
         """Give one of the other folders to the arriving step, and remove the rest."""
@@ -229,8 +229,9 @@ class CopyStore:
             folders[0].rename(self._files.arriving_copy())
 
     def _shrink_files(self, offer: CopyOffer) -> None:
-        """Otherwise each rank's file would keep its largest size, and together they could exceed
-        the limit.
+        """Truncate the recycled files to the sizes of the offer.
+
+        Otherwise each would keep its largest size, and together they could exceed the limit.
         """
         for rank, header in enumerate(offer.headers):
             path = slot_path(self._files.arriving_copy(), rank, 0)
@@ -243,9 +244,8 @@ class CopyStore:
 
     def _keep_sketches(self, message: SketchTransfer, channel: PeerChannel) -> None:
         sizes = (message.stages_size, *message.sizes)
-        if len(message.sizes) > RANK_SLOTS or not all(
-            0 <= size <= MAX_FILE_BYTES for size in sizes
-        ):
+        are_too_many = len(message.sizes) > RANK_SLOTS
+        if are_too_many or not all(0 <= size <= MAX_FILE_BYTES for size in sizes):
             raise ConnectionError("the sketches are too large")
         stages, *packed = map(channel.receive_bytes, sizes)
         new = {sketch.header.base_step: sketch for sketch in map(parse_sketch, packed) if sketch}

@@ -82,10 +82,10 @@ class FetchRequest:
 
 
 class SnapshotFetcher:
-    """``slot`` and ``copy`` return whether they needed a source.
+    """Completes slots and copies from their sources, until it is cancelled.
 
-    They raise StateError, OSError and Cancelled. Their threads call ``wrote`` with the bytes of
-    each write.
+    ``slot`` and ``copy`` return whether they needed a source. They raise StateError, OSError and
+    FetchCancelledError. Their threads call ``wrote`` with the bytes of each write.
     """
 
     def __init__(self, shm: Path, wrote: Callable[[int], None] = lambda count: None) -> None:
@@ -121,14 +121,12 @@ class SnapshotFetcher:
                 header.sequence,
             )
 
-        sequence = (
-            0
-            if is_older
-            else max((header.sequence for header in known.values() if header.valid), default=0) + 1
-        )
-        return self._complete(
-            slot_path(self._shm, wanted.rank, min(slots, key=worth)), wanted, sequence
-        )
+        sequence = 0
+        if not is_older:
+            sequences = [header.sequence for header in known.values() if header.valid]
+            sequence = max(sequences, default=0) + 1
+        path = slot_path(self._shm, wanted.rank, min(slots, key=worth))
+        return self._complete(path, wanted, sequence)
 
     def copy(self, wanted: FetchRequest) -> bool:
         return self._complete(copy_path(self._shm, wanted.rank, wanted.step), wanted, 0)
@@ -139,13 +137,12 @@ class SnapshotFetcher:
         Blocks with the same checksum stay.
         """
         before = read_header(path) or NOTHING
-        header = self._fetch_header(wanted, 0)
-        self._files.append(file := _CancellableFile(self._cancelled, self._wrote))
+        header = self._fetch_header(wanted, sequence=0)
+        file = _CancellableFile(self._cancelled, self._wrote)
+        self._files.append(file)
         with file.opened(path, header):
-            own, shared = (
-                _PartInFile(file, header, wanted.address(part))
-                for part in (SectionKind.OWN, SectionKind.SHARED)
-            )
+            own = _PartInFile(file, header, wanted.address(SectionKind.OWN))
+            shared = _PartInFile(file, header, wanted.address(SectionKind.SHARED))
             own.inherit(before)
             shared.inherit(before)
             self._fill(own, wanted.own)
@@ -153,17 +150,14 @@ class SnapshotFetcher:
             file.write(replace(header, state=COMPLETE).pack(), 0)
 
     def _fetch_header(self, wanted: FetchRequest, sequence: int) -> SlotHeader:
-        header = self._from_any(
-            wanted.own,
-            wanted.address(SectionKind.OWN),
-            lambda source: source.header(wanted.address(SectionKind.OWN)),
-        )
+        address = wanted.address(SectionKind.OWN)
+        header = self._from_any(wanted.own, address, lambda source: source.header(address))
         if not wanted.is_in(header):
             raise StateError(f"the header of rank {wanted.rank} was damaged during the transfer")
         return replace(header, state=WRITING, pinned=False, sequence=sequence)
 
     def _make_room(self, path: Path, size: int) -> None:
-        """Count the files of the other threads too."""
+        """Reclaim the memory that this file and those of the other threads still need."""
         self._sizes[path] = size
         with contextlib.suppress(OSError):  # the write reports it
             missing = (
@@ -178,7 +172,8 @@ class SnapshotFetcher:
             header = self._fetch_header(wanted, sequence)
         if not header.complete:
             self._make_room(path, header.own_bytes if wanted.shared is None else header.end)
-        self._files.append(file := _CancellableFile(self._cancelled, self._wrote))
+        file = _CancellableFile(self._cancelled, self._wrote)
+        self._files.append(file)
         with file.opened(path, header):
             needed = self._fill(
                 _PartInFile(file, header, wanted.address(SectionKind.OWN)), wanted.own
@@ -188,9 +183,8 @@ class SnapshotFetcher:
                     _PartInFile(file, header, wanted.address(SectionKind.SHARED)), wanted.shared
                 )
             if not header.complete:
-                file.write(
-                    replace(header, state=OWN_ONLY if wanted.shared is None else COMPLETE).pack(), 0
-                )
+                state = OWN_ONLY if wanted.shared is None else COMPLETE
+                file.write(replace(header, state=state).pack(), 0)
         return needed
 
     def _fill(self, part: _PartInFile, sources: Sequence[SnapshotSource]) -> bool:
@@ -217,10 +211,9 @@ class SnapshotFetcher:
                     if number not in problems:
                         return take(source)
                 except ConnectionError as error:
-                    if (
-                        time.monotonic()
-                        > failed_at.setdefault(number, time.monotonic()) + UNREACHABLE_S
-                    ):
+                    now = time.monotonic()
+                    first_failed_at = failed_at.setdefault(number, time.monotonic())
+                    if now > first_failed_at + UNREACHABLE_S:
                         problems[number] = str(error)
                 except (StateError, OSError) as error:
                     problems[number] = str(error)
@@ -283,7 +276,8 @@ class _CancellableFile:
         with self._unless_cancelled():
             while data:
                 count = os.pwrite(self._fd, data, at)
-                data, at = data[count:], at + count
+                data = data[count:]
+                at += count
                 self._wrote(count)
 
     @contextlib.contextmanager
@@ -317,11 +311,8 @@ class _PartInFile:
         """Note the blocks of the file's previous snapshot. Call it before any part is written."""
         image, description = before.sections(self.address.part)
         if before.complete and image == self._image:
-            self._inherited = bytes(
-                self._file.read(
-                    memoryview(bytearray(description.stop - description.start)), description.start
-                )
-            )
+            buffer = memoryview(bytearray(description.stop - description.start))
+            self._inherited = bytes(self._file.read(buffer, description.start))
 
     def verify(self) -> bool:
         """Return whether the file has the whole part."""
@@ -351,9 +342,8 @@ class _PartInFile:
 
         Raises StateError if something still is, and what the source raises.
         """
-        if _outline(source.header(self.address), self.address.part) != _outline(
-            self._header, self.address.part
-        ):
+        part = self.address.part
+        if _outline(source.header(self.address), part) != _outline(self._header, part):
             raise StateError("it differs between the nodes")
         if not self._described:
             with source.read(self.address, self._size, len(self._text)) as fill:
@@ -361,22 +351,23 @@ class _PartInFile:
             if not self._describe(self._text):
                 raise StateError("the description from another node does not match its checksum")
             self._file.write(self._text, self._description.start)
-        for _, run in groupby(
-            enumerate(sorted(self._missing)), lambda pair: pair[1] - pair[0] * BLOCK
-        ):
+        # Adjacent blocks have the same key, so each run of them takes one request.
+        runs = groupby(enumerate(sorted(self._missing)), lambda pair: pair[1] - pair[0] * BLOCK)
+        for _, run in runs:
             self._take_blocks(source, [at for _, at in run])
         if self._missing:
             raise StateError("the data from another node does not match its checksum")
 
     def _take_blocks(self, source: SnapshotSource, starts: list[int]) -> None:
-        """An inherited image has its pages already, so it takes the bytes directly.
+        """Fetch a run of adjacent blocks, and accept those that match their checksums.
 
+        An inherited image has its pages already, so it takes the bytes directly.
         That saves a fifth of a transfer's CPU time.
         """
         size = min(starts[-1] + BLOCK, self._size) - starts[0]
-        in_place = (
-            self._file.map_blocks(self._image.start + starts[0], size) if self._inherited else None
-        )
+        in_place = None
+        if self._inherited:
+            in_place = self._file.map_blocks(self._image.start + starts[0], size)
         with source.read(self.address, starts[0], size) as fill:
             for at in starts:
                 block = next(in_place) if in_place else self._buffer[: self._size - at]
@@ -397,15 +388,14 @@ class _PartInFile:
 
     def _is_unchanged(self, at: int) -> bool:
         checksum = slice(at // BLOCK * SUM, (at // BLOCK + 1) * SUM)
-        return self._inherited[checksum] == self._text[checksum] and (
-            random.random() >= RECHECKED or self._has_block(at)
-        )
+        if self._inherited[checksum] != self._text[checksum]:
+            return False
+        return random.random() >= RECHECKED or self._has_block(at)
 
     def _has_block(self, at: int) -> bool:
         block = self._buffer[: self._size - at]
-        return len(self._file.read(block, self._image.start + at)) == len(
-            block
-        ) and matches_checksums(block, self._text, at)
+        read_bytes = len(self._file.read(block, self._image.start + at))
+        return read_bytes == len(block) and matches_checksums(block, self._text, at)
 
 
 def _outline(header: SlotHeader, part: SectionKind) -> tuple[int, ...]:

@@ -22,6 +22,8 @@ from workers.system.private_files import is_own_folder, remove_own
 
 
 class SnapshotInbox:
+    """Keeps the newest snapshots that each rank of the previous node has sent."""
+
     def __init__(self, shm: Path | None = None) -> None:
         self._shm = shm
         # By rank.
@@ -38,35 +40,33 @@ class SnapshotInbox:
         """
         messages = self._received.get(rank)
         header = messages[-1][0] if messages else None
-        return (
-            (header.step, self._arrived_at[rank])
-            if header and header.generation == generation
-            else (0, 0.0)
-        )
+        if header and header.generation == generation:
+            return header.step, self._arrived_at[rank]
+        return 0, 0.0
 
     def take(self, generation: int) -> list[tuple[SlotHeader, bytes]]:
         """Empty the inbox.
 
         Return (header, own arrays and description) of the newest snapshots of ``generation``.
         """
-        found = [
+        snapshots = [
             message
             for messages in self._received.values()
             for message in messages
             if message[0].generation == generation
         ]
         self._received.clear()
-        for path in _list_backups(self._shm) if self._shm else ():
-            remove_own(path)
-        return found
+        if self._shm:
+            for path in _list_backups(self._shm):
+                remove_own(path)
+        return snapshots
 
     async def receive(self, reader: asyncio.StreamReader) -> None:
         """Read the stream of one rank to its end. Raises EOFError, OSError."""
-        while (
-            (header := parse_header(await reader.readexactly(PACKED_HEADER)))
-            and header.valid
-            and header.own_bytes <= MAX_BYTES
-        ):
+        while True:
+            header = parse_header(await reader.readexactly(PACKED_HEADER))
+            if not header or not header.valid or header.own_bytes > MAX_BYTES:
+                return
             data = await reader.readexactly(header.own_bytes)
             self._received[header.rank].append((header, data))
             self._arrived_at[header.rank] = time.monotonic()
@@ -77,14 +77,16 @@ class SnapshotInbox:
 
 def read_backups(shm: Path, generation: int) -> list[tuple[SlotHeader, bytes]]:
     """Like ``SnapshotInbox.take``, for an agent that has ended."""
-    found = []
+    snapshots = []
     for path in _list_backups(shm):
         with contextlib.suppress(OSError):
             message = read_rank_file(path, PACKED_HEADER + MAX_BYTES)
             header = parse_header(message)
             if header and header.valid and header.generation == generation:
-                found.append((header, message[PACKED_HEADER : PACKED_HEADER + header.own_bytes]))
-    return found
+                snapshots.append(
+                    (header, message[PACKED_HEADER : PACKED_HEADER + header.own_bytes])
+                )
+    return snapshots
 
 
 def _list_backups(shm: Path) -> list[Path]:

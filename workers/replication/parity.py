@@ -128,9 +128,8 @@ class ParityWriter:
         """
         with self._lock:
             self._check()
-            calls = self._writes = [
-                start_thread(self._protect, step, local) for local in range(len(self._files))
-            ]
+            calls = [start_thread(self._protect, step, local) for local in range(len(self._files))]
+            self._writes = calls
         for call in calls:
             futures.wait([call, self._interrupted], return_when=futures.FIRST_COMPLETED)
         self._check()
@@ -142,8 +141,10 @@ class ParityWriter:
 
         Call it while nothing is being protected.
         """
-        for file in (file for pair in self._files for file in pair if not file.path.exists()):
-            file.memory = memoryview(b"")
+        for pair in self._files:
+            for file in pair:
+                if not file.path.exists():
+                    file.memory = memoryview(b"")
 
     def drop_other_sizes(self) -> None:
         """Free the parity of another number of ranks, even if it is kept.
@@ -180,18 +181,14 @@ class ParityWriter:
             ]
             with self._lock:
                 self._check()
-                stack.callback(os.close, file := target.open())
+                file = target.open()
+                stack.callback(os.close, file)
                 before = read_parity_header(file)
                 os.pwrite(file, bytes(SUM), 0)
             headers = {feed.stripe.number: feed.stripe.header for feed in feeds}
             covered = tuple(map(headers.get, range(len(self._members))))
-            head = ParityHeader(
-                step,
-                self._generation,
-                self._world_size,
-                covered,
-                before.writes + 1 if before else 0,
-            )
+            writes = before.writes + 1 if before else 0
+            head = ParityHeader(step, self._generation, self._world_size, covered, writes)
             sums = _find_unchanged_rows(file, before, feeds) if before else {}
             with self._reserving:
                 target.reserve(file, head.end)
@@ -213,7 +210,8 @@ class ParityWriter:
                     self._check()
                     if other.path.exists():
                         continue
-                    stack.callback(os.close, file := other.open())
+                    file = other.open()
+                    stack.callback(os.close, file)
                 with self._reserving:
                     other.reserve(file, size)
 
@@ -264,10 +262,8 @@ class ParityWriter:
             )
             channel.send(ReadRange(address, header.own_arrays, header.own_text))
             channel.receive(SnapshotFound)
-            if (
-                xxhash.xxh3_64_intdigest(description := channel.receive_bytes(header.own_text))
-                != header.own_xxh3
-            ):
+            description = channel.receive_bytes(header.own_text)
+            if xxhash.xxh3_64_intdigest(description) != header.own_xxh3:
                 raise _build_damage_error(header)
             yield _StripeStream(
                 channel, ParityStripe(header, number, len(self._members)), description
@@ -330,11 +326,10 @@ def _fill(
         longest.receive(row, rows[row])
         for feed in others:
             xor_into(rows[row], feed.receive(row, scratch))
-        sums[row] = (
-            xxhash.xxh3_64_digest(rows[row])
-            if others
-            else longest.stripe.checksum(row, longest.description)
-        )
+        if others:
+            sums[row] = xxhash.xxh3_64_digest(rows[row])
+        else:
+            sums[row] = longest.stripe.checksum(row, longest.description)
     memory[head.sums] = b"".join(sums[row] for row in range(len(rows)))
     for feed in feeds:
         memory[head.description(feed.stripe)] = feed.description

@@ -34,8 +34,9 @@ HEAD = 4096
 
 @dataclass(frozen=True)
 class ParityHeader:
-    """``covered``: by stripe, the header of the covered rank; None if that node has no such rank.
+    """Says which snapshots a parity file covers, and where its sections are.
 
+    ``covered``: by stripe, the header of the covered rank; None if that node has no such rank.
     ``writes`` counts the file's uses.
     """
 
@@ -92,10 +93,10 @@ def row_offset(row: int) -> int:
 def read_parity_header(file: int) -> ParityHeader | None:
     """Return None if the file is incomplete or its head is damaged."""
     data = os.pread(file, HEAD, 0)
-    head = (
-        _HEAD.validate_json(data[SUM:]) if xxhash.xxh3_64_digest(data[SUM:]) == data[:SUM] else None
-    )
-    return head if head and head.end <= os.fstat(file).st_size else None
+    if xxhash.xxh3_64_digest(data[SUM:]) != data[:SUM]:
+        return None
+    head = _HEAD.validate_json(data[SUM:])
+    return head if head.end <= os.fstat(file).st_size else None
 
 
 def read_description(file: int, head: ParityHeader, stripe: ParityStripe) -> bytes | None:
@@ -117,13 +118,13 @@ def iter_parity_files(shm: Path) -> Iterator[tuple[Path, int, ParityHeader | Non
 
 def list_held_parity(shm: Path) -> tuple[HeldParity, ...]:
     """List the complete parity on this node, without verifying it."""
-    found = defaultdict(list)
+    covered_ranks = defaultdict(list)
     for _, _, head in iter_parity_files(shm):
         if head is not None:
-            found[head.step, head.world_size].append(head.ranks)
+            covered_ranks[head.step, head.world_size].append(head.ranks)
     return tuple(
         HeldParity(step, world_size, tuple(covers))
-        for (step, world_size), covers in sorted(found.items())
+        for (step, world_size), covers in sorted(covered_ranks.items())
     )
 
 
@@ -162,11 +163,8 @@ class ParityFile:
         Raises OSError if space runs out.
         """
         status = os.fstat(file)
-        capacity = (
-            status.st_size
-            if size <= status.st_size <= padded_size(size) + SPARE
-            else padded_size(size)
-        )
+        fits = size <= status.st_size <= padded_size(size) + SPARE
+        capacity = status.st_size if fits else padded_size(size)
         if capacity > status.st_size:
             _check_free_bytes(self.path.parent, capacity - status.st_size)
             os.posix_fallocate(file, 0, capacity)

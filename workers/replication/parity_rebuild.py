@@ -88,14 +88,8 @@ class ParitySource:
                 if start < image
             ]
             for number, channel in enumerate(channels):
-                channel.send(
-                    RebuildStripe(
-                        ParityStripe(header, number, len(channels)),
-                        start,
-                        min(start + size, image),
-                        self.others,
-                    )
-                )
+                stripe = ParityStripe(header, number, len(channels))
+                channel.send(RebuildStripe(stripe, start, min(start + size, image), self.others))
             for channel in channels:
                 channel.receive(SnapshotFound)
 
@@ -145,11 +139,11 @@ def serve_parity(port: PeerServer, shm: Path) -> None:
             contextlib.ExitStack() as stack,
         ):
             spans = _spans(lost, request.start, request.stop)
-            others = {
-                s: stack.enter_context(_rows_of(s, list(spans), request.others[s.header.rank]))
-                for s in head.stripes
-                if s != lost
-            }
+            others = {}
+            for stripe in head.stripes:
+                if stripe != lost:
+                    peer = request.others[stripe.header.rank]
+                    others[stripe] = stack.enter_context(_rows_of(stripe, list(spans), peer))
             channel.send(SnapshotFound(lost.header))
             _forward(file, spans, others, channel)
 
@@ -163,13 +157,12 @@ def _open_covering_file(
 ) -> Iterator[tuple[int, ParityHeader, ParityStripe]]:
     """Yield the open file that covers a part, its head, and the part's stripe."""
     for _, file, head in iter_parity_files(shm):
-        if (
-            head
-            and fits(head)
-            and (stripe := next((s for s in head.stripes if s.address == address), None))
-        ):
-            yield file, head, stripe
-            return
+        if not head or not fits(head):
+            continue
+        for stripe in head.stripes:
+            if stripe.address == address:
+                yield file, head, stripe
+                return
     raise StateError(
         f"this node has no parity for the {address.part} part of rank {address.rank} at step "
         f"{address.step}"

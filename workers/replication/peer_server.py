@@ -70,7 +70,8 @@ class PeerServer:
                 except OSError:
                     await asyncio.sleep(ACCEPT_PAUSE_S)
                     continue
-                self._callers.add(task := asyncio.create_task(self._serve_one(connection)))
+                task = asyncio.create_task(self._serve_one(connection))
+                self._callers.add(task)
                 task.add_done_callback(self._callers.discard)
                 await asyncio.sleep(0)  # accepting does not yield while callers wait
         finally:
@@ -96,7 +97,8 @@ class PeerServer:
     async def _is_rank(self, connection: socket.socket) -> bool:
         """Return whether the caller is a rank or an agent. Raises OSError if it is neither."""
         if len(self._untrusted_peers) >= MAX_UNTRUSTED_PEERS:
-            del self._untrusted_peers[oldest := next(iter(self._untrusted_peers))]
+            oldest = next(iter(self._untrusted_peers))
+            del self._untrusted_peers[oldest]
             with contextlib.suppress(OSError):
                 oldest.shutdown(socket.SHUT_RDWR)
         self._untrusted_peers[connection] = None
@@ -128,14 +130,14 @@ async def _challenge_caller(connection: socket.socket, token: str) -> bytes:
         await asyncio.get_running_loop().sock_sendall(
             connection, ours + sign_nonces(token, LISTENER_ROLE, nonces)
         )
-        if hmac.compare_digest(
-            await _read(connection, PROOF), sign_nonces(token, CALLER_ROLES[greeting], nonces)
-        ):
+        proof = await _read(connection, PROOF)
+        if hmac.compare_digest(proof, sign_nonces(token, CALLER_ROLES[greeting], nonces)):
             return greeting
-    elif hmac.compare_digest(
-        greeting + await _read(connection, len(token) - len(greeting)), token.encode()
-    ):
-        return RANK_GREETING  # a rank of release 0.2. Refusing it would not hide the token again
+    else:
+        sent_token = greeting + await _read(connection, len(token) - len(greeting))
+        if hmac.compare_digest(sent_token, token.encode()):
+            # A rank of release 0.2. Refusing it would not hide the token again.
+            return RANK_GREETING
     raise PermissionError("the caller does not belong to this job")
 
 

@@ -36,31 +36,28 @@ MAX_ROWS = 256  # of a sample
 
 
 class ReplicaSamples:
-    """``arrays``: by (rank, step). Create it while no rank runs."""
+    """The digests of the samples of a node's ranks.
+
+    ``arrays``: by (rank, step). Create it while no rank runs.
+    """
 
     def __init__(self, shm: Path, ranks: Iterable[int]) -> None:
         self.arrays: dict[tuple[int, int], ArrayDigests] = {}
-        found = []
+        digests = []
         for rank in ranks:
             # A job may write anything.
             with contextlib.suppress(OSError, StateError, ValueError, TypeError, RecursionError):
                 for (generation, step), arrays in dict(_digest_samples(shm, rank)).items():
                     self.arrays[rank, step] = arrays
-                    value, paths = (
-                        digest_bytes(json.dumps(each).encode()) for each in (arrays, list(arrays))
-                    )
-                    occasion = (
-                        DigestOccasion.FIRST_STEPS
-                        if step <= EARLY_STEPS[0]
-                        else DigestOccasion.TRAINING
-                    )
-                    found.append(
-                        (
-                            ReplicaDigest(generation, step, value, occasion, fingerprinted=paths),
-                            rank,
-                        )
-                    )
-        self.digests: RankDigests = group_ranks(found)
+                    digests.append((_digest_replica(generation, step, arrays), rank))
+        self.digests: RankDigests = group_ranks(digests)
+
+
+def _digest_replica(generation: int, step: int, arrays: ArrayDigests) -> ReplicaDigest:
+    value = digest_bytes(json.dumps(arrays).encode())
+    paths = digest_bytes(json.dumps(list(arrays)).encode())
+    occasion = DigestOccasion.FIRST_STEPS if step <= EARLY_STEPS[0] else DigestOccasion.TRAINING
+    return ReplicaDigest(generation, step, value, occasion, fingerprinted=paths)
 
 
 def _digest_samples(shm: Path, rank: int) -> Iterator[tuple[tuple[int, int], ArrayDigests]]:
@@ -89,10 +86,8 @@ def _describe_shared(shm: Path, rank: int, generation: int, step: int) -> bytes:
 
     Empty if the snapshot is missing or the job has one rank.
     """
-    for path in (
-        *(slot_path(shm, rank, slot) for slot in range(SLOTS)),
-        copy_path(shm, rank, step),
-    ):
+    slots = [slot_path(shm, rank, slot) for slot in range(SLOTS)]
+    for path in (*slots, copy_path(shm, rank, step)):
         header = read_header(path)
         if (
             header

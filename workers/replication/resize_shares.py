@@ -141,7 +141,7 @@ class _OldRankCopy:
             self.part = view_slot(header, data).own
         if xxhash.xxh3_64_intdigest(self.part.text) != header.own_xxh3:
             raise StateError(f"{self.part.name}: its description does not match its checksum")
-        # Which says where the arrays are.
+        # Verify the image's header, which says where the arrays are.
         self._bytes(0, 8 + int.from_bytes(self._bytes(0, 8), "little"))
 
     def read(self, path: str, start: int, size: int) -> memoryview:
@@ -165,7 +165,7 @@ class PieceRelay:
     """Gets pieces from the ``holders`` for this node's ranks, until ``close``. Raises OSError."""
 
     def __init__(self, shm: Path, holders: Sequence[PeerAddress], world_size: int) -> None:
-        # Or all nodes would ask the same one at once.
+        # Shuffled, or all nodes would ask the same one at once.
         self._holders = random.sample(holders, len(holders))
         self._world_size = world_size
         # By old rank: its node, the frame of its summary.
@@ -210,12 +210,11 @@ class PieceRelay:
     ) -> Iterator[bytes | memoryview]:
         with self._lock:
             if kept not in self._homes:
-                found = (
-                    (holder, each)
+                self._homes[kept] = {
+                    rank: (holder, frame)
                     for holder in self._holders
-                    for each in self._patiently(partial(_summaries, kept), holder)
-                )
-                self._homes[kept] = {rank: (holder, frame) for holder, (rank, frame) in found}
+                    for rank, frame in self._patiently(partial(_summaries, kept), holder)
+                }
         homes = self._homes[kept]
         missing = [rank for rank, *_ in pieces if rank not in homes]
         if missing:
@@ -253,11 +252,8 @@ def _summaries(kept: ReshardCopies, channel: PeerChannel) -> Iterator[tuple[int,
     """Yield each old rank that a node keeps, with the frame of its summary."""
     channel.send(kept)
     ranks = channel.receive(HeldRanks).ranks
-    yield from zip(
-        ranks,
-        map(bytes, _take(kept, [(rank, *SUMMARY) for rank in reversed(ranks)], channel)),
-        strict=True,
-    )
+    frames = _take(kept, [(rank, *SUMMARY) for rank in reversed(ranks)], channel)
+    yield from zip(ranks, map(bytes, frames), strict=True)
 
 
 def _take(
@@ -267,11 +263,13 @@ def _take(
     channel.send(ReadPieces(kept, tuple(reversed(left))))
     buffer = memoryview(bytearray(FRAME.size))
     while left:
-        is_error, size, _ = FRAME.unpack(head := channel.receive_bytes(FRAME.size))
+        head = channel.receive_bytes(FRAME.size)
+        is_error, size, _ = FRAME.unpack(head)
         if FRAME.size + size > len(buffer):
             buffer = memoryview(bytearray(FRAME.size + size))
         buffer[: FRAME.size] = head
-        channel.receive_into(data := buffer[FRAME.size : FRAME.size + size])
+        data = buffer[FRAME.size : FRAME.size + size]
+        channel.receive_into(data)
         if is_error:
             raise StateError(bytes(data).decode(errors="replace"))
         left.pop()

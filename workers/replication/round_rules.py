@@ -64,10 +64,10 @@ class RoundRequest:
 
 @dataclass(frozen=True)
 class RoundResponse:
-    """Of a node, or of all nodes below one."""
+    """The answer to a ``RoundRequest``: of a node, or of all nodes below one."""
 
     waiting: bool = False  # ask again
-    # That all ranks have and hold; None: there are no training ranks.
+    # The steps that all ranks have and hold; None: there are no training ranks.
     steps: frozenset[int] | None = None
     progress: int = 0  # the newest step that any rank has finished
     problem: str | None = None  # why there is no parity
@@ -93,31 +93,31 @@ def collect_steps(
     answers = []
     for headers in ranks:
         restored = {
-            h.step
-            for h in headers
-            if h.complete and h.large and h.step == verdict.next == verdict.safe
+            header.step
+            for header in headers
+            if header.complete and header.large and header.step == verdict.next == verdict.safe
         }
-        steps = restored | {step for step in (pending_step(headers, verdict),) if step}
-        answers.append(
-            RoundResponse(not steps, frozenset(step for step in steps if step >= oldest))
-        )
+        pending = pending_step(headers, verdict)
+        steps = (restored | {pending}) if pending else restored
+        usable = frozenset(step for step in steps if step >= oldest)
+        answers.append(RoundResponse(waiting=not steps, steps=usable))
     return merge_responses(answers)
 
 
 def merge_responses(answers: Sequence[RoundResponse]) -> RoundResponse:
     steps = [answer.steps for answer in answers if answer.steps is not None]
     return RoundResponse(
-        any(answer.waiting for answer in answers),
-        frozenset.intersection(*steps) if steps else None,
-        max((answer.progress for answer in answers), default=0),
-        next((answer.problem for answer in answers if answer.problem), None),
-        any(answer.damaged for answer in answers),
+        waiting=any(answer.waiting for answer in answers),
+        steps=frozenset.intersection(*steps) if steps else None,
+        progress=max((answer.progress for answer in answers), default=0),
+        problem=next((answer.problem for answer in answers if answer.problem), None),
+        damaged=any(answer.damaged for answer in answers),
     )
 
 
 @dataclass(frozen=True)
 class RoundState:
-    """Times are monotonic seconds."""
+    """What the root remembers between requests. Times are monotonic seconds."""
 
     call: RoundRequest
     since: float = 0.0  # when it began to protect the agreed step
@@ -197,11 +197,9 @@ def _choose_future_step(root: RoundState, answer: RoundResponse) -> int:
 
     The margin doubles with each miss after the first.
     """
-    return (
-        max(answer.progress, root.call.verdict.next, root.call.verdict.agreed)
-        + 1
-        + int(2**root.misses / 4)
-    )
+    newest = max(answer.progress, root.call.verdict.next, root.call.verdict.agreed)
+    margin = int(2**root.misses / 4)
+    return newest + 1 + margin
 
 
 def _with_next_request(root: RoundState, **changes: Any) -> RoundState:

@@ -78,7 +78,9 @@ class RoundPosition:
 
 
 class RoundRunner:
-    """Create it before the ranks restore. ``parity`` is None on a single node. Raises OSError.
+    """Answers the rounds on one node, and leads them if that node is the root.
+
+    Create it before the ranks restore. ``parity`` is None on a single node. Raises OSError.
 
     Its threads call ``progress`` for the newest step that a rank of this node has finished, and
     ``warn`` with a message for the user.
@@ -135,7 +137,8 @@ class RoundRunner:
         So ranks keep it. 0: there is none.
         """
         with self._news:
-            self._held.append(step := self.call.verdict.agreed if self.call else 0)
+            step = self.call.verdict.agreed if self.call else 0
+            self._held.append(step)
         try:
             yield step
         finally:
@@ -169,10 +172,9 @@ class RoundRunner:
                     os.close(self._bell)
                     return
                 self._news.notify_all()
-            if rings != NO_RING:
-                running = running or start_thread(
-                    self._lead if self._seat.parent is None else self._ask_parent
-                )
+            if rings != NO_RING and running is None:
+                is_root = self._seat.parent is None
+                running = start_thread(self._lead if is_root else self._ask_parent)
 
     def _ask_parent(self) -> None:
         assert self._seat.parent is not None
@@ -201,7 +203,8 @@ class RoundRunner:
                     self._warn(STUCK.format(STUCK_S, error))
                 self._ended.wait(PAUSE_S)
                 continue
-            root = decide_round(root, answer, answered_at := time.monotonic())
+            answered_at = time.monotonic()
+            root = decide_round(root, answer, answered_at)
             # One damaged snapshot must not use up the warning for a lasting problem.
             cause = "paused" if root.pause_s else "damaged"
             if root.problem and cause not in warned:
@@ -225,13 +228,9 @@ class RoundRunner:
                     if child not in self._channels:
                         self._channels[child] = PeerChannel.open(child, SILENCE_S)
                     self._channels[child].send(call)
-                answers = [
-                    self._own_answer(call),
-                    *(
-                        self._channels[child].receive(RoundResponse)
-                        for child in self._seat.children
-                    ),
-                ]
+                answers = [self._own_answer(call)]
+                for child in self._seat.children:
+                    answers.append(self._channels[child].receive(RoundResponse))
             except (OSError, StateError) as error:
                 while self._channels:
                     self._channels.popitem()[1].close()
@@ -305,10 +304,8 @@ class RoundRunner:
         if not call.attempt:
             return collect_steps(self._headers(), call.verdict, self._oldest)
         if self._parity is None:
-            return RoundResponse(
-                waiting=0 < call.verdict.safe < call.verdict.agreed
-                and call.verdict.safe in self._held
-            )
+            is_advancing = 0 < call.verdict.safe < call.verdict.agreed
+            return RoundResponse(waiting=is_advancing and call.verdict.safe in self._held)
         protection = self._protection
         if protection is None or not protection.done():
             return RoundResponse(waiting=True)

@@ -44,7 +44,9 @@ class SectionAddress:
 
 
 class SnapshotSource(Protocol):
-    """Both methods raise StateError if the source lacks the bytes, and ConnectionError while it
+    """A place from which the parts of snapshots can be read.
+
+    Both methods raise StateError if the source lacks the bytes, and ConnectionError while it
     cannot be reached.
     """
 
@@ -73,14 +75,14 @@ def list_extents(
             f"the {part} part of rank {header.rank} at step {header.step} has no bytes {start} to "
             f"{start + size}"
         )
-    found = []
+    extents = []
     for section in header.sections(part):
         length = section.stop - section.start
         count = min(start + size, length) - max(start, 0)
         if count > 0:
-            found.append((section.start + max(start, 0), count))
+            extents.append((section.start + max(start, 0), count))
         start -= length
-    return found
+    return extents
 
 
 @dataclass(frozen=True)
@@ -107,7 +109,8 @@ class MemorySource:
                             f"the snapshot of rank {address.rank} at step {address.step} was "
                             "truncated"
                         )
-                    pieces[:0] = [(offset + count, left - count)] if count < left else []
+                    if count < left:
+                        pieces.insert(0, (offset + count, left - count))
                     target = target[count:]
 
             yield fill
@@ -117,10 +120,8 @@ class MemorySource:
         """Yield the open file that has the part, and its header."""
         states = (COMPLETE, OWN_ONLY) if address.part is SectionKind.OWN else (COMPLETE,)
         wanted = (address.step, address.world_size, address.rank)
-        for path in (
-            *(slot_path(self.shm, address.rank, slot) for slot in range(SLOTS)),
-            copy_path(self.shm, address.rank, address.step),
-        ):
+        slots = [slot_path(self.shm, address.rank, slot) for slot in range(SLOTS)]
+        for path in (*slots, copy_path(self.shm, address.rank, address.step)):
             try:
                 file = path.open("rb", buffering=0)
             except FileNotFoundError:
