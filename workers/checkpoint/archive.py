@@ -36,7 +36,7 @@ def stream_archive(
     reserve(sum(estimate_size(file.name, file.xxh3) for file in files))
     name = url.rstrip("/").rsplit("/", 1)[-1]
     content = sum(BLOCK + _padded_size(file.bytes) for file in files)
-    size = -(-(content + 2 * BLOCK) // RECORD) * RECORD
+    size = -(-(content + 2 * BLOCK) // RECORD) * RECORD  # two end blocks, then up to a whole record
     return size, _chunks(folder, name, files, size - content)
 
 

@@ -118,29 +118,25 @@ def list_checkpoints(
                     f"its manifest belongs to step {record.step}, attempt {record.attempt}; "
                     "the folder was renamed"
                 )
-            refs.append(CheckpointRef(folder.url, *parsed, None, True, record))
-        except StateError as error:
             refs.append(
-                CheckpointRef(
-                    folder.url,
-                    *parsed,
-                    classify_read_error(error),
-                    folder.size(MANIFEST) is not None,
-                )
+                CheckpointRef(folder.url, *parsed, problem=None, manifest=True, record=record)
             )
+        except StateError as error:
+            problem = classify_read_error(error)
+            has_manifest = folder.size(MANIFEST) is not None
+            refs.append(CheckpointRef(folder.url, *parsed, problem, manifest=has_manifest))
         except OSError as error:
             storage_error = error
-            refs.append(CheckpointRef(folder.url, *parsed, classify_read_error(error), True))
+            problem = classify_read_error(error)
+            refs.append(CheckpointRef(folder.url, *parsed, problem, manifest=True))
     if storage_error is not None and all(ref.problem for ref in refs):
         raise storage_error  # storage failed, not the checkpoints
-    marks = (
-        [match for file in root.files() if (match := _ROLLBACK.fullmatch(file.name))]
-        if refs
-        else []
-    )
-    return _apply_marks(
-        sorted(refs, key=lambda r: age_key(r.step, r.attempt, r.generation), reverse=True), marks
-    )
+    if not refs:
+        return []
+    matches = (_ROLLBACK.fullmatch(file.name) for file in root.files())
+    marks = [match for match in matches if match]
+    refs.sort(key=lambda ref: age_key(ref.step, ref.attempt, ref.generation), reverse=True)
+    return _apply_marks(refs, marks)
 
 
 def mark_abandoned(storage_url: str, rollback: Rollback) -> None:
@@ -175,11 +171,11 @@ def _apply_marks(
     for ref in newest_first:
         while rollbacks and rollbacks[-1][:2] >= (ref.attempt, ref.generation):
             good_step = min(good_step, rollbacks.pop()[2])
-        refs.append(
-            replace(ref, abandoned=True, record=ref.record and replace(ref.record, ruined=True))
-            if ref.step > good_step
-            else ref
-        )
+        if ref.step > good_step:
+            record = replace(ref.record, ruined=True) if ref.record else None
+            refs.append(replace(ref, abandoned=True, record=record))
+        else:
+            refs.append(ref)
     return refs
 
 
@@ -193,9 +189,8 @@ def find_imported_checkpoint(url: str, step: int) -> CheckpointRef:
             )
         return CheckpointRef(url, step, record.attempt, record.generation, None, True, record)
     except StateError as error:
-        return CheckpointRef(
-            url, step, 0, 0, classify_read_error(type(error)(f"{url}: {error}")), True
-        )
+        problem = classify_read_error(type(error)(f"{url}: {error}"))
+        return CheckpointRef(url, step, attempt=0, generation=0, problem=problem, manifest=True)
 
 
 def inspect_checkpoint(url: str, world_size: int | None) -> int:
@@ -250,11 +245,10 @@ def classify_read_error(error: Exception) -> CheckpointProblem:
         return CheckpointProblem(
             RestoreRejection.UNREADABLE, f"it cannot be read: {type(error).__name__}: {error}"
         )
-    why = next(
-        (why for kind, why in _NOT_DAMAGED.items() if isinstance(error, kind)),
-        RestoreRejection.DAMAGED,
-    )
-    return CheckpointProblem(why, str(error))
+    for kind, rejection in _NOT_DAMAGED.items():
+        if isinstance(error, kind):
+            return CheckpointProblem(rejection, str(error))
+    return CheckpointProblem(RestoreRejection.DAMAGED, str(error))
 
 
 _NOT_DAMAGED: dict[type[StateError], RestoreRejection] = {
@@ -273,7 +267,8 @@ def verify_checkpoint(
     """
     try:
         folder = open_checkpoint(url)
-        for file in read_manifest(folder, scan=scan)[0].files if files is None else files:
+        to_verify = read_manifest(folder, scan=scan)[0].files if files is None else files
+        for file in to_verify:
             if files is not None and is_frozen(file.name):
                 FrozenFiles(url).check(file)
             else:
@@ -331,12 +326,11 @@ def stage_checkpoint(
         folder = open_checkpoint(url)
         manifest = read_manifest(folder)[0]
         check_ranks(manifest, world_size)
-        contents, share = (
-            open_contents(folder, manifest),
-            assign_old_ranks(ranks, world_size, manifest.world_size),
-        )
+        contents = open_contents(folder, manifest)
+        share = assign_old_ranks(ranks, world_size, manifest.world_size)
         needed = round(MARGIN * size_of_share(contents, share))
-        if needed > (free := reclaim_memory(shm, needed)):
+        free = reclaim_memory(shm, needed)
+        if needed > free:
             more = "enlarge shared memory or the memory limit, or use more nodes"
             raise StagingMemoryError(
                 f"it needs {needed} bytes in {shm}, but only {free} are free; {more}"
@@ -451,16 +445,16 @@ def generation_in_storage(storage_url: str, attempt: int) -> int:
     the job's folder; -1 if none.
     """
     owner = read_owner(storage_url)
-    found = [owner.generation] if owner is not None and owner.attempt == attempt else []
+    generations = [owner.generation] if owner is not None and owner.attempt == attempt else []
     folder = open_folder(storage_url)
     parsed = [parse_folder_name(name) for name in folder.child(FOLDER).folders()]
-    found += [p[2] for p in parsed if p is not None and p[1] == attempt]
-    found += [
-        int(name[1:])
-        for name in folder.child("logs").child(f"a{attempt}").folders()
-        if name[:1] == "g" and name[1:].isdecimal()
-    ]
-    return max(found, default=-1)
+    for _, folder_attempt, generation in filter(None, parsed):
+        if folder_attempt == attempt:
+            generations.append(generation)
+    for name in folder.child("logs").child(f"a{attempt}").folders():
+        if name.startswith("g") and name[1:].isdecimal():
+            generations.append(int(name[1:]))
+    return max(generations, default=-1)
 
 
 def read_manifest(

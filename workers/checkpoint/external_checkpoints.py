@@ -100,8 +100,9 @@ def _open_in_tar(
     name: str,
     stack: ExitStack,
 ) -> tuple[IO[bytes], int, int]:
-    """The first call fills ``members``, because listing a tar in a bucket takes one request per
-    file.
+    """Open a member of a tar. Returns (the tar, the member's offset, its size in bytes).
+
+    The first call fills ``members``, because listing a tar in a bucket takes one request per file.
     """
     file = _open_file(url, bundles, stack)[0]
     if not members:

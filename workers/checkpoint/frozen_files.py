@@ -48,11 +48,14 @@ class FrozenFiles:
         """
         turn = self._turn(file)
         blocks = -(-(file.bytes - file.index_bytes) // BLOCK)
-        first, last = (
-            (0, blocks)
-            if turn is None
-            else (blocks * turn // SLICES, blocks * (turn + 1) // SLICES)
-        )
+        if turn is None:
+            first = 0
+            last = blocks
+            next_turn = 0
+        else:
+            first = blocks * turn // SLICES
+            last = blocks * (turn + 1) // SLICES
+            next_turn = (turn + 1) % SLICES
         try:
             self._read(file, first * BLOCK, last * BLOCK, report)
         except (StateError, OSError):
@@ -60,10 +63,7 @@ class FrozenFiles:
             raise
         # A full disk must not keep old checkpoints from being removed.
         with suppress(StateError, OSError):
-            self.folder.write(
-                file.name + NOTE,
-                [json.dumps([self._reader, 0 if turn is None else (turn + 1) % SLICES]).encode()],
-            )
+            self.folder.write(file.name + NOTE, [json.dumps([self._reader, next_turn]).encode()])
 
     def distrust(self, file: FileEntry) -> None:
         """Make the next check read the whole file."""
@@ -78,19 +78,18 @@ class FrozenFiles:
         return None
 
     def _read(self, file: FileEntry, start: int, end: int, report: Callable[[int], None]) -> None:
-        found = self.folder.size(file.name)
-        if found != file.bytes:
-            raise StateError(
-                f"{file.name} is missing"
-                if found is None
-                else f"{file.name} has {found} bytes instead of {file.bytes}"
-            )
+        stored_bytes = self.folder.size(file.name)
+        if stored_bytes is None:
+            raise StateError(f"{file.name} is missing")
+        if stored_bytes != file.bytes:
+            raise StateError(f"{file.name} has {stored_bytes} bytes instead of {file.bytes}")
         with self.folder.open(file.name) as content:
             # Read the storage, not this machine's page cache.
             if isinstance(self.folder, LocalFolder):
                 with suppress(OSError):
                     os.posix_fadvise(content.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            content.seek(index := file.bytes - file.index_bytes)
+            index = file.bytes - file.index_bytes
+            content.seek(index)
             sums = parse_index(file, content.read(file.index_bytes)).sums
             content.seek(start)
             for at in range(start, min(end, index), CHUNK):
@@ -114,12 +113,13 @@ def remove_unneeded(storage_url: str, attempt: int) -> None:
     """
     root = open_folder(storage_url).child(FOLDER)
     names = [file.name for file in root.child(FROZEN).files()]
-    if (
-        not names
-        or (owner := read_owner(storage_url)) is None
-        or owner.attempt != attempt
-        or (needed := _list_needed_files(root)) is None
-    ):
+    if not names:
+        return
+    owner = read_owner(storage_url)
+    if owner is None or owner.attempt != attempt:
+        return
+    needed = _list_needed_files(root)
+    if needed is None:
         return
     for name in names:
         if name.removesuffix(NOTE) not in needed and read_owner(storage_url) == owner:
@@ -137,12 +137,8 @@ def _list_needed_files(root: LocalFolder | RemoteFolder) -> set[str] | None:
         if parse_folder_name(name) is None and root.child(name).size(MANIFEST) is None:
             continue
         try:
-            needed.update(
-                file.name
-                for file in parse_manifest(
-                    read_small_file(root.child(name), MANIFEST, LARGEST_MANIFEST)
-                ).files
-            )
+            data = read_small_file(root.child(name), MANIFEST, LARGEST_MANIFEST)
+            needed.update(file.name for file in parse_manifest(data).files)
         except (FileNotFoundError, StateError):
             # In progress, too new, or damaged: retention removes that one in its turn.
             return None

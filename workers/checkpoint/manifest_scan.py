@@ -96,25 +96,25 @@ def _find_matches(chunks: Iterable[bytes]) -> Iterator[re.Match[bytes]]:
     for chunk in chunks:
         text += chunk
         end = 0
-        for found in _FIELD_OR_FILE.finditer(text):
-            end = found.end()
-            yield found
+        for match in _FIELD_OR_FILE.finditer(text):
+            end = match.end()
+            yield match
         text = text[max(end, len(text) - _LONGEST_MATCH) :]
 
 
 def _build_manifest(matches: Iterable[re.Match[bytes]]) -> CheckpointManifest:
     fields: dict[str, Any] = {}
     files = []
-    for found in matches:
-        if found["field"] is None:
+    for match in matches:
+        if match["field"] is None:
             files.append(
-                FileEntry(found["name"].decode(), int(found["bytes"]), found["xxh3"].decode())
+                FileEntry(match["name"].decode(), int(match["bytes"]), match["xxh3"].decode())
             )
             check_file_count(len(files))
-        elif (name := found["field"].decode()) in fields:
+        elif (name := match["field"].decode()) in fields:
             raise ValueError(f"it has {name} twice")
         else:
-            fields[name] = json.loads(found["value"])
+            fields[name] = json.loads(match["value"])
     check_format(fields["format"])
     # Format 1 has this in its trees, so we leave the check to the nodes.
     fields.setdefault("elastic", True)

@@ -78,15 +78,13 @@ def _compare(
 
     if contents.tree(rank, part) != slots[rank][part].slot.tree:
         raise differs(f"the description of its {part} state")
-    pinned = (
-        [parts[part] for parts in slots.values()]
-        if part is SectionKind.SHARED
-        else [slots[rank][part]]
-    )
+    if part is SectionKind.SHARED:
+        pinned = [parts[part] for parts in slots.values()]
+    else:
+        pinned = [slots[rank][part]]
     holders = {path: holder for holder in pinned for path in holder.slot.arrays}
-    for path, at, data, start, end in _stream_blocks(
-        contents, _arrays(contents, rank, part), abandoned
-    ):
+    arrays = _arrays(contents, rank, part)
+    for path, at, data, start, end in _stream_blocks(contents, arrays, abandoned):
         slot = holders[path].slot
         # Compares without a copy.
         if not data.startswith(slot.arrays[path][at : at + end - start], start):
@@ -121,12 +119,9 @@ def _stream_blocks(
             while waiting and waiting[0][0] < stop:
                 begun.append(waiting.popleft())
             for start, end, path in begun:
-                yield (
-                    path,
-                    max(first - start, 0),
-                    data,
-                    max(start - first, 0),
-                    min(end, stop) - first,
-                )
+                offset_in_array = max(first - start, 0)
+                start_in_block = max(start - first, 0)
+                end_in_block = min(end, stop) - first
+                yield path, offset_in_array, data, start_in_block, end_in_block
             begun = [array for array in begun if array[1] > stop]
             first = stop

@@ -34,11 +34,11 @@ def assign_old_ranks(ranks: Sequence[int], world_size: int, saved_by: int) -> li
 
     Each has one node, which probably needs most of it.
     """
-    return [
-        old
-        for rank in ranks
-        for old in range(-(-rank * saved_by // world_size), -(-(rank + 1) * saved_by // world_size))
-    ]
+
+    def first_old_rank(rank: int) -> int:
+        return -(-rank * saved_by // world_size)  # rounded up
+
+    return [old for rank in ranks for old in range(first_old_rank(rank), first_old_rank(rank + 1))]
 
 
 def size_of_share(contents: CheckpointContents, share: Sequence[int]) -> int:
@@ -57,9 +57,8 @@ def write_staged(
     for rank, part in _parts(share):
         tree = contents.tree(rank, part)
         sums = RunningChecksums()
-        with open(
-            folder / SHARED_FILE if part is SectionKind.SHARED else slot_path(folder, rank, 0), "wb"
-        ) as out:
+        path = folder / SHARED_FILE if part is SectionKind.SHARED else slot_path(folder, rank, 0)
+        with open(path, "wb") as out:
             out.seek(HEADER)
             for chunk in _image(contents, rank, part):
                 if abandoned is not None and abandoned.is_set():
@@ -68,16 +67,11 @@ def write_staged(
                 out.write(chunk)
             size = out.tell() - HEADER
             # The skeleton has its scalars already, so it passes as a single one.
-            out.write(
-                text := sums.sums()
-                + json.dumps(
-                    {"skeleton": {"v": 0}, "scalars": [tree.skeleton], "leaves": tree.leaves}
-                ).encode()
-            )
-            header, checksum = (
-                replace(NOTHING, rank=rank, world_size=manifest.world_size, step=manifest.step),
-                xxhash.xxh3_64_intdigest(text),
-            )
+            description = {"skeleton": {"v": 0}, "scalars": [tree.skeleton], "leaves": tree.leaves}
+            text = sums.sums() + json.dumps(description).encode()
+            out.write(text)
+            header = replace(NOTHING, rank=rank, world_size=manifest.world_size, step=manifest.step)
+            checksum = xxhash.xxh3_64_intdigest(text)
             if part is SectionKind.SHARED:
                 header = replace(
                     header,
@@ -108,7 +102,9 @@ def _image(
     starts = {}
     end = 0
     for file in files:
-        starts[file.file], end = end, end + file.size + -file.size % ALIGN
+        starts[file.file] = end
+        padding = -file.size % ALIGN
+        end += file.size + padding
     places = {
         path: (starts[at.file] + at.start, at.size)
         for path, at in contents.extents(rank, part).items()

@@ -22,15 +22,14 @@ def find_base(storage_url: str, newest: CheckpointRef) -> CatalogEntry | None:
     root = open_folder(storage_url).child(FOLDER)
     for name in root.folders():
         parsed = parse_base_name(name)
-        if (
-            parsed is None
-            or parsed[0] >= newest.step
-            or parsed[1:] != (newest.attempt, newest.generation)
-        ):
+        if parsed is None:
+            continue
+        step, attempt, generation = parsed
+        if step >= newest.step or (attempt, generation) != (newest.attempt, newest.generation):
             continue
         folder = root.child(name)
         if folder.size(MANIFEST) is not None and has_sketches(folder.url):
-            return CatalogEntry(folder.url, parsed[0])
+            return CatalogEntry(folder.url, step)
     return None
 
 

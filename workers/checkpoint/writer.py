@@ -132,13 +132,10 @@ def write_share(
             f"{folder.url} is committed already; KeepStep never overwrites a checkpoint"
         )
     with open_pinned(shm, ranks, step) as slots:
-        shared, own = (
-            [slots[rank][part] for rank in ranks] for part in (SectionKind.SHARED, SectionKind.OWN)
-        )
-        tree, tied = (
-            shared[0].slot.tree,
-            {path: first for part in shared for path, first in part.slot.tied.items()},
-        )
+        shared = [slots[rank][SectionKind.SHARED] for rank in ranks]
+        own = [slots[rank][SectionKind.OWN] for rank in ranks]
+        tree = shared[0].slot.tree
+        tied = {path: first for part in shared for path, first in part.slot.tied.items()}
         for rank, part in zip(ranks, shared, strict=True):
             if part.slot.tree != tree:
                 raise StateError(
@@ -147,20 +144,10 @@ def write_share(
                 )
         listed = {path for part in own for path in part.slot.frozen}
         files = _shared_files(shared, tied, listed, node_index, node_count)
-        for rank, part in zip(ranks, own, strict=True):
-            slot = part.slot
-            files.append(
-                _plan_file(
-                    rank_file(rank),
-                    _list_stored_leaves(slot.tree, slot.tied),
-                    slot.tied,
-                    slot.frozen,
-                    slot.tree,
-                    [part],
-                )
-            )
+        files += [_plan_rank_file(rank, part) for rank, part in zip(ranks, own, strict=True)]
         entries = _write_all(folder, FrozenFiles(folder.url), files, node_index, progress)
-        nan, trees = sum(file.nan_bytes() for file in files), [part.slot.tree for part in own]
+        nan = sum(file.nan_bytes() for file in files)
+        trees = [part.slot.tree for part in own]
         replica = xxhash.xxh3_64_hexdigest(b"".join(part.slot.sums for part in shared))
     agreed = xxhash.xxh3_64_hexdigest(json.dumps([vars(tree), sorted(tied.items())]).encode())
     digested = all(
@@ -168,18 +155,26 @@ def write_share(
         for rank in ranks
     )
     is_separate = any(REPLICA in json.dumps(each.skeleton) for each in trees)  # in any stage
-    facts = (
-        is_finite(trees),
-        allows_elastic(trees),
-        nan,
-        replica,
-        digested,
-        FORMAT if is_separate else USUAL_FORMAT,
-    )
-    stage_bytes = sum(spec.size for file in files for spec in file.stage_specs)
     return NodeShare(
-        node_index, node_count, list(ranks), entries, agreed, *facts, stage_bytes=stage_bytes
+        node_index,
+        node_count,
+        list(ranks),
+        entries,
+        agreed,
+        finite=is_finite(trees),
+        elastic=allows_elastic(trees),
+        nan_bytes=nan,
+        replica_xxh3=replica,
+        has_digests=digested,
+        format=FORMAT if is_separate else USUAL_FORMAT,
+        stage_bytes=sum(spec.size for file in files for spec in file.stage_specs),
     )
+
+
+def _plan_rank_file(rank: int, part: PinnedPart) -> _PlannedFile:
+    slot = part.slot
+    specs = _list_stored_leaves(slot.tree, slot.tied)
+    return _plan_file(rank_file(rank), specs, slot.tied, slot.frozen, slot.tree, [part])
 
 
 def _shared_files(
@@ -195,16 +190,11 @@ def _shared_files(
     owner = partition_by_size(
         {spec.path: spec.size for spec in specs}, min(node_count, MOST_SHARED_FILES)
     )
-    mine = [spec for spec in specs if owner[spec.path] == node_index]
-    return (
-        [
-            _plan_file(
-                shared_file(node_index), mine, tied, listed, None if node_index else tree, parts
-            )
-        ]
-        if mine or not node_index
-        else []
-    )
+    node_specs = [spec for spec in specs if owner[spec.path] == node_index]
+    if node_index != 0 and not node_specs:
+        return []
+    description = tree if node_index == 0 else None
+    return [_plan_file(shared_file(node_index), node_specs, tied, listed, description, parts)]
 
 
 def _list_stored_leaves(tree: SavedTree, tied: Mapping[str, str]) -> list[LeafSpec]:
@@ -225,9 +215,8 @@ def _plan_file(
     if missing:
         raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
     frozen = {spec.path: spec.size for spec in specs if spec.path in listed}
-    pays = sum(frozen.values()) >= max(
-        MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * sum(spec.size for spec in specs)
-    )
+    total_bytes = sum(spec.size for spec in specs)
+    pays = sum(frozen.values()) >= max(MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * total_bytes)
     return _PlannedFile(name, specs, frozenset(frozen if pays else ()), tied, tree, holders)
 
 
@@ -259,23 +248,7 @@ def commit_checkpoint(
             "the nodes' replicas differ, and a checkpoint would mix them. "
             "The previous checkpoint is intact"
         )
-    places = (
-        [folder, root.child(FROZEN)] if any(is_frozen(file.name) for file in files) else [folder]
-    )
-    sizes = {file.name: file.size for place in places for file in place.files()}
-    for file in files:
-        found = sizes.get(file.name)
-        if found != file.bytes:
-            url = places[is_frozen(file.name)].url
-            raise StateError(
-                f"{url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; "
-                "not committed"
-            )
-    facts = (
-        all(share.finite for share in shares),
-        is_ruined(shares),
-        all(share.elastic for share in shares),
-    )
+    _check_file_sizes(root, folder, files)
     manifest = CheckpointManifest(
         job_id,
         attempt,
@@ -286,8 +259,10 @@ def commit_checkpoint(
         started_at,
         now,
         files,
-        *facts,
-        max(s.format for s in shares),
+        finite=all(share.finite for share in shares),
+        ruined=is_ruined(shares),
+        elastic=all(share.elastic for share in shares),
+        format=max(share.format for share in shares),
     )
     data = encode_manifest(manifest)
     check_ownership(storage_url, FolderOwner(job_id, attempt, generation))
@@ -300,6 +275,24 @@ def commit_checkpoint(
         if root.size(COMMITTED) is None:
             root.write(COMMITTED, [])
     return build_checkpoint_record(manifest, folder.url, size)
+
+
+def _check_file_sizes(
+    root: LocalFolder | RemoteFolder, folder: LocalFolder | RemoteFolder, files: Sequence[FileEntry]
+) -> None:
+    """Raise StateError unless storage has each file with the size that its writer reported."""
+    places = [folder]
+    if any(is_frozen(file.name) for file in files):
+        places.append(root.child(FROZEN))
+    sizes = {file.name: file.size for place in places for file in place.files()}
+    for file in files:
+        size = sizes.get(file.name)
+        if size != file.bytes:
+            url = root.child(FROZEN).url if is_frozen(file.name) else folder.url
+            raise StateError(
+                f"{url}/{file.name} has {size} bytes, but its writer reported {file.bytes}; "
+                "not committed"
+            )
 
 
 def _mixes_replicas(shares: Sequence[NodeShare]) -> bool:
@@ -470,7 +463,9 @@ def nan_bytes(specs: Iterable[LeafSpec], arrays: Mapping[str, memoryview]) -> in
 
 def _has_nan(data: memoryview, width: int, infinity: int) -> bool:
     bits = np.frombuffer(data[:SAMPLE_BYTES], f"<u{width}")
-    return bool(((bits & ((1 << 8 * width - 1) - 1)) > infinity).any())
+    sign_bit = 1 << (8 * width - 1)
+    magnitudes = bits & (sign_bit - 1)
+    return bool((magnitudes > infinity).any())
 
 
 def is_ruined(shares: Sequence[NodeShare]) -> bool:
@@ -478,6 +473,5 @@ def is_ruined(shares: Sequence[NodeShare]) -> bool:
 
     A retry must not continue from such a state. Metrics cannot prove that: one may be NaN or
     infinite on purpose, and a script may raise an error before it reports a NaN loss."""
-    return sum(share.nan_bytes for share in shares) > RUINED_SHARE * sum(
-        share.stage_bytes for share in shares
-    )
+    stage_bytes = sum(share.stage_bytes for share in shares)
+    return sum(share.nan_bytes for share in shares) > RUINED_SHARE * stage_bytes
