@@ -52,12 +52,12 @@ _CALL = (
 
 @dataclass(frozen=True)
 class ContainerCommand:
-    """``command``: starts the image's Python with the arguments that follow.
+    """How to start a job's container.
 
+    ``command``: starts the image's Python with the arguments that follow.
     ``env``: for the engine.
-
-    ``hidden``: the command does not get these variables while they have these values. ``mounts``:
-    the node's paths that it sees.
+    ``hidden``: the command does not get these variables while they have these values.
+    ``mounts``: the node's paths that it sees.
     """
 
     command: list[str]
@@ -166,14 +166,13 @@ def run_in_container() -> NoReturn:
     child = os.fork()
     if child == 0:
         os.umask(request["umask"])
-        _execute(
-            request["command"], env, request["cwd"], dict(zip(files, request["files"], strict=True))
-        )
+        host_numbers = dict(zip(files, request["files"], strict=True))
+        _execute(request["command"], env, request["cwd"], host_numbers)
     code = None
-    while (
-        code is None
-        and connection.fileno() not in select.select([connection.fileno(), wake], [], [])[0]
-    ):
+    while code is None:
+        readable, _, _ = select.select([connection.fileno(), wake], [], [])
+        if connection.fileno() in readable:  # ``run_on_host`` has died
+            break
         os.read(wake, 4096)
         code = _reap(child)
     daemons = list_children() if keep_while and code == 0 else []
@@ -210,16 +209,13 @@ def _has_job_mark(pid: int) -> bool:
 
 
 def add_container_variables(given: dict[str, str]) -> dict[str, str]:
-    """In a warm launcher, return the variables that a command would get in a new container like
-    ours.
+    """Return the variables that a command would get in a container like this warm launcher's.
 
-    Without one, return ``given``.
+    Without a container, return ``given``.
     """
-    return (
-        _merge_variables(json.loads(os.environ[CONTAINER_VARIABLES]), given)
-        if CONTAINER_VARIABLES in os.environ
-        else given
-    )
+    if CONTAINER_VARIABLES not in os.environ:
+        return given
+    return _merge_variables(json.loads(os.environ[CONTAINER_VARIABLES]), given)
 
 
 def _merge_variables(of_container: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
@@ -231,14 +227,16 @@ def _merge_variables(of_container: Mapping[str, str], given: Mapping[str, str]) 
 
 def _reap(child: int) -> int | None:
     """Reap all children that have ended. Return the exit code of ``child`` if it is one of them."""
-    while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-        if ended[0] == child:
-            return os.waitstatus_to_exitcode(ended[1])
-    return None
+    while True:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        if pid == 0:
+            return None
+        if pid == child:
+            return os.waitstatus_to_exitcode(status)
 
 
 def _execute(command: list[str], env: dict[str, str], cwd: str, files: dict[int, int]) -> NoReturn:
-    """``files``: for each descriptor, the number that it had outside."""
+    """Become ``command``. ``files``: for each descriptor, the number that it had outside."""
     try:
         os.setsid()
         above = max(*files, *files.values()) + 1

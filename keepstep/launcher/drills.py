@@ -78,21 +78,17 @@ def _drill_oom(pid: int) -> tuple[str, Path | None]:
         folder = _move_to_small_cgroup(pid)
     except OSError as error:
         os.kill(pid, MEMORY_ERROR_SIGNAL)
-        return (
-            (
-                f"cannot create a cgroup for process {pid} here ({error.strerror}); "
-                "it raises MemoryError instead"
-            ),
-            None,
+        outcome = (
+            f"cannot create a cgroup for process {pid} here ({error.strerror}); "
+            "it raises MemoryError instead"
         )
+        return outcome, None
     os.kill(pid, EXHAUST_MEMORY_SIGNAL)
-    return (
-        (
-            f"process {pid} allocates memory in a cgroup of {DRILL_CGROUP_BYTES >> 20} MiB, "
-            f"{folder}, until the kernel kills it"
-        ),
-        folder,
+    outcome = (
+        f"process {pid} allocates memory in a cgroup of {DRILL_CGROUP_BYTES >> 20} MiB, "
+        f"{folder}, until the kernel kills it"
     )
+    return outcome, folder
 
 
 def _move_to_small_cgroup(pid: int) -> Path:
@@ -106,8 +102,10 @@ def _move_to_small_cgroup(pid: int) -> Path:
     folder = own / f"keepstep-drill-{pid}"
     folder.mkdir()
     try:
-        old = folder / "memory.limit_in_bytes"
-        (old if old.exists() else folder / "memory.max").write_text(str(DRILL_CGROUP_BYTES))
+        limit_file = folder / "memory.limit_in_bytes"  # cgroup v1
+        if not limit_file.exists():
+            limit_file = folder / "memory.max"
+        limit_file.write_text(str(DRILL_CGROUP_BYTES))
         (folder / "cgroup.procs").write_text(str(pid))
     except OSError:
         with contextlib.suppress(OSError):

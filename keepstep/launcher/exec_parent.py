@@ -44,10 +44,11 @@ def main() -> None:
     for fd in streams:
         os.close(fd)
     threading.Thread(target=_relay_signals, args=(link, pid), daemon=True).start()
-    while (ended := os.wait())[0] != pid:  # an adopted orphan
-        pass
+    ended_pid, status = os.wait()
+    while ended_pid != pid:  # an adopted orphan
+        ended_pid, status = os.wait()
     end_orphans(())
-    code = os.waitstatus_to_exitcode(ended[1])
+    code = os.waitstatus_to_exitcode(status)
     with contextlib.suppress(OSError):
         link.send(encode_message(ExecExited(code if code >= 0 else 128 - code)))
 
@@ -79,11 +80,8 @@ def _exec_command(order: StartExec, streams: list[int]) -> NoReturn:
             # If memory runs out, the kernel kills this process before a rank.
             Path("/proc/self/oom_score_adj").write_text("1000")
         os.chdir(order.cwd)
-        os.execvpe(
-            sys.executable if command[0] in ("python", "python3") else command[0],
-            command,
-            os.environ | order.env,
-        )
+        program = sys.executable if command[0] in ("python", "python3") else command[0]
+        os.execvpe(program, command, os.environ | order.env)
     except OSError as error:
         os.write(
             2, f"keepstep: cannot run {command[0]!r} in {order.cwd}: {error.strerror}\n".encode()

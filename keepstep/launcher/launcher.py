@@ -85,6 +85,8 @@ _KILL_TIMEOUT_S = 5.0  # a killed process that still exists after this time is s
 
 @dataclass(frozen=True)
 class StandbyTask:
+    """Tells a forked child to wait as a standby."""
+
     ranks: dict[int, int]  # the running ones, by pid
 
 
@@ -128,18 +130,13 @@ class Launcher:
 
     def event_loop(self, selector: selectors.BaseSelector, wake_read: int) -> ForkedChild | None:
         while True:
-            needs_standby = len(self.standbys) < len(self.ranks)
-            ready = selector.select(
-                TERMINATION_POLL_S
-                if self.terminations
-                else STANDBY_DELAY_S
-                if needs_standby
-                else None
-            )
+            ready = selector.select(self._select_timeout_s())
             if self.terminations:
                 self.terminate()
-            elif not ready and (child := self.fork_standby()) is not None:
-                return child
+            elif not ready:
+                child = self.fork_standby()
+                if child is not None:
+                    return child
             for key, _ in ready:
                 if key.fd == wake_read:
                     with contextlib.suppress(BlockingIOError):
@@ -156,6 +153,12 @@ class Launcher:
                 child = self.handle(decode_message(data, LauncherOrder), fds)
                 if child is not None:
                     return child
+
+    def _select_timeout_s(self) -> float | None:
+        if self.terminations:
+            return TERMINATION_POLL_S
+        needs_standby = len(self.standbys) < len(self.ranks)
+        return STANDBY_DELAY_S if needs_standby else None
 
     def handle(self, order: LauncherOrder, fds: list[int]) -> ForkedChild | None:
         match order:
@@ -210,7 +213,7 @@ class Launcher:
                 standby_socket.close()
                 os.kill(pid, signal.SIGKILL)
                 continue
-            # The standby was killed but not reaped yet.
+            # Sending fails if the standby was killed but not reaped yet.
             with standby_socket, contextlib.suppress(BrokenPipeError, ConnectionResetError):
                 socket.send_fds(standby_socket, [encode_message(order)], [log])
                 return pid
@@ -265,9 +268,7 @@ class Launcher:
                 self.report(StoreEnded(generation))
 
     def end_rank(self, pid: int, code: int) -> None:
-        """Report the end of a rank and kill what is left in its session, such as data loader
-        workers.
-        """
+        """Report a rank's end, and kill the rest of its session, such as data loader workers."""
         self.terminations.pop(pid, None)
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)
@@ -283,8 +284,9 @@ class Launcher:
                 self.end_rank(pid, termination.exit_code())
 
     def root_of(self, pid: int) -> int:
-        """Return the pid of the rank that an orphan belongs to, by its session or else by its
-        environment; 0 if unknown.
+        """Return the pid of the rank that an orphan belongs to; 0 if unknown.
+
+        Its session decides, or else its environment.
         """
         for root, termination in self.terminations.items():
             if pid in termination.signaled:  # it may have ended and no longer show an environment
@@ -293,24 +295,17 @@ class Launcher:
             session = os.getsid(pid)
             if session in self.ranks:
                 return session
-            named = re.search(
-                rb"(?:^|\0)KEEPSTEP_RANK=(\d+)", Path(f"/proc/{pid}/environ").read_bytes()
-            )
-            return next(
-                (
-                    root
-                    for root, rank in self.ranks.items()
-                    if named is None or rank == int(named[1])
-                ),
-                0,
-            )
+            environment = Path(f"/proc/{pid}/environ").read_bytes()
+            named_rank = re.search(rb"(?:^|\0)KEEPSTEP_RANK=(\d+)", environment)
+            for root, rank in self.ranks.items():
+                if named_rank is None or rank == int(named_rank[1]):
+                    return root
         return 0
 
     def end_all(self, keep_stores_after: int | None) -> list[int]:
-        """Kill all descendants except standbys and stores of generations after
-        ``keep_stores_after``; if that is None, those too.
+        """Kill the descendants, and return the pids that did not end.
 
-        Returns the pids that did not end.
+        Unless ``keep_stores_after`` is None, standbys and the stores of later generations stay.
         """
         deadline = time.monotonic() + _KILL_TIMEOUT_S
         for pid in list(self.ranks):
@@ -320,9 +315,10 @@ class Launcher:
         while True:
             kept: set[int] = set()
             if keep_stores_after is not None:
-                kept = {p for p, g in self.stores.items() if g > keep_stores_after} | set(
-                    self.standbys
-                )
+                kept.update(self.standbys)
+                for pid, generation in self.stores.items():
+                    if generation > keep_stores_after:
+                        kept.add(pid)
             remaining = [pid for pid in list_children() if pid not in kept]
             if not remaining or time.monotonic() > deadline:
                 if self.terminations:
@@ -375,9 +371,7 @@ def preload_framework(framework: str) -> str | None:
 
 
 def find_preload_problem(framework: str) -> str | None:
-    """Return why forks cannot use a device after ``preload_framework``, as part of a sentence; None
-    if they can.
-    """
+    """Return why forks cannot use a device after ``preload_framework``, as a clause, or None."""
     started = find_started_device()
     if started is None:
         return None
@@ -388,7 +382,7 @@ def find_preload_problem(framework: str) -> str | None:
 
 
 def main() -> None:
-    run_launcher(int(sys.argv[1]), Path(sys.argv[2]), len(sys.argv) > 3)
+    run_launcher(int(sys.argv[1]), Path(sys.argv[2]), careful=len(sys.argv) > 3)
 
 
 def run_launcher(
@@ -461,7 +455,7 @@ def _warm_up(
 
 
 def _prepare(config: LauncherConfig, careful: bool) -> Ready:
-    """Load all that the ranks can share. Raises UnsafeImport, unless ``careful``."""
+    """Load all that the ranks can share. Raises UnsafeImportError, unless ``careful``."""
     problem = preload_framework(config.framework)
     if problem:
         return Ready(problem)
@@ -477,9 +471,7 @@ def parse_job_program(config: LauncherConfig) -> PythonProgram | None:
 
 
 def find_cold_reason(config: LauncherConfig) -> str | None:
-    """Return why the job's ranks cannot be forks of this process, as part of a sentence; None if
-    they can.
-    """
+    """Return why the job's ranks cannot be forks of this process, as a clause, or None."""
     program = parse_job_program(config)
     cold = find_preload_problem(config.framework)
     if program is None or cold:
@@ -488,11 +480,10 @@ def find_cold_reason(config: LauncherConfig) -> str | None:
 
 
 def find_job_libraries(config: LauncherConfig, loaded: Collection[str]) -> list[str]:
-    """Return ``find_libraries`` the job's program."""
-    implied = [
-        *FRAMEWORKS[config.framework].libraries,
-        *["deepspeed"] * ("ACCELERATE_USE_DEEPSPEED" in os.environ),
-    ]
+    """Return the result of ``find_libraries`` for the job's program."""
+    implied = list(FRAMEWORKS[config.framework].libraries)
+    if "ACCELERATE_USE_DEEPSPEED" in os.environ:
+        implied.append("deepspeed")
     program = parse_job_program(config)
     return [] if program is None else find_libraries(program, loaded, os.environ, implied)
 
@@ -500,7 +491,7 @@ def find_job_libraries(config: LauncherConfig, loaded: Collection[str]) -> list[
 def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
     """Import the job's libraries, after ``preload_framework`` and ``apply_launch``.
 
-    Raises UnsafeImport, unless ``careful``.
+    Raises UnsafeImportError, unless ``careful``.
     """
     program = parse_job_program(config)
     cold = find_cold_reason(config)
@@ -508,7 +499,7 @@ def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
         RUN_MODULE.check(runpy=importlib.import_module("runpy"))
     if program is None or cold:
         return Ready(None, cold)
-    modules = len(sys.modules)
+    modules_before = len(sys.modules)
     try:
         left = preload_libraries(
             program, find_job_libraries(config, sys.modules), config.secrets, careful
@@ -517,9 +508,8 @@ def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
         if not careful:
             raise
         return Ready(None, str(error))  # it did better in its trial
-    cold = (
-        cold_start_reason(program, sys.modules, os.environ) if len(sys.modules) > modules else None
-    )
+    has_imported = len(sys.modules) > modules_before
+    cold = cold_start_reason(program, sys.modules, os.environ) if has_imported else None
     return Ready(None, cold, left_to_ranks=left)
 
 

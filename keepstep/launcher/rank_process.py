@@ -1,5 +1,6 @@
-"""Turn a forked process into a rank: set up its session, log pipe, environment and status page,
-then run the user's command.
+"""Turns a forked process into a rank.
+
+It sets up the session, log pipe, environment and status page, then runs the user's command.
 
 User code sees nothing of the launcher except imported modules. A program that would notice those
 runs in a new interpreter (see ``cold_start``). An uncaught exception is written to
@@ -68,19 +69,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
             status_page.pause_request = int(order.env.get(STOP_VARIABLE, 0))
         os.chdir(config.cwd)
     except OSError as error:  # not the user's fault: no user code has run
-        message = f"KeepStep cannot use the rank's folders: {error}"
-        print(f"keepstep: {message}", file=sys.stderr, flush=True)
-        with contextlib.suppress(OSError):
-            write_error(
-                error_file,
-                ErrorReport(
-                    type(error).__name__,
-                    message,
-                    message,
-                    "before the first line",
-                    raised_by_keepstep=True,
-                ),
-            )
+        _report_setup_error(error, error_file)
         return CANNOT_START
     _allow_tracing()
     _raise_oom_score()
@@ -105,20 +94,35 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     )
     if cold:
         return _execute(cold_command(program, facts), error_file)
+    _prepare_interpreter(order.generation)
+    environment = dict(os.environ)
+    _watch_imports(config, order.rank, cold_command(program, facts), environment)
+    return run_program(program, lambda error: report_error(error, facts, environment))
+
+
+def _report_setup_error(error: OSError, error_file: Path) -> None:
+    message = f"KeepStep cannot use the rank's folders: {error}"
+    print(f"keepstep: {message}", file=sys.stderr, flush=True)
+    with contextlib.suppress(OSError):
+        report = ErrorReport(
+            type(error).__name__, message, message, "before the first line", raised_by_keepstep=True
+        )
+        write_error(error_file, report)
+
+
+def _prepare_interpreter(generation: int) -> None:
+    """Prepare the launcher's forked interpreter for the user's program."""
     install_drill_handlers()
     set_library_ranks()
     repeat_failures()
-    # At exit, it would list the objects that the launcher has frozen as leaks.
+    # At exit, triton would list the objects that the launcher has frozen as leaks.
     if "triton" in sys.modules:
         atexit.register(gc.unfreeze)
     sitecustomize.install_hooks()
     _draw_seeds()
     # Trials begin alike, but restart like any job.
-    if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:
+    if "KEEPSTEP_TRIAL" in os.environ and generation == 0:
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
-    environment = dict(os.environ)
-    _watch_imports(config, order.rank, cold_command(program, facts), environment)
-    return run_program(program, lambda error: report_error(error, facts, environment))
 
 
 def _watch_imports(
@@ -132,23 +136,18 @@ def _watch_imports(
 
     def missed(variable: str, library: str) -> None:
         is_late = os.getpid() != pid or has_joined() or bool(list_children())
-        effect = (
-            "the preloaded library ignores it"
-            if is_late
-            else "each rank starts over in a new interpreter"
-        )
+        if is_late:
+            reason = EventReason.VARIABLE_IGNORED
+            effect = "the preloaded library ignores it"
+        else:
+            reason = EventReason.COLD_START
+            effect = "each rank starts over in a new interpreter"
         field = "command" if variable == ARGV else "env"
         text = (
             f"{variable} changes before the script imports {library}, so {effect}; "
             f"set it in `{field}` of the job"
         )
-        leave_note(
-            Path(config.shm),
-            rank,
-            EventReason.VARIABLE_IGNORED if is_late else EventReason.COLD_START,
-            variable,
-            text,
-        )
+        leave_note(Path(config.shm), rank, reason, variable, text)
         print(f"keepstep: {text}", flush=True)
         if not is_late:
             os.chdir(config.cwd)
@@ -162,15 +161,11 @@ def reset_signals() -> None:
 
     The launcher may inherit ignored signals, for example from a shell's background command.
     """
-    for number in signal.valid_signals() - {
-        signal.SIGPIPE,
-        signal.SIGXFSZ,
-        signal.SIGKILL,
-        signal.SIGSTOP,
-    }:
+    untouched = {signal.SIGPIPE, signal.SIGXFSZ, signal.SIGKILL, signal.SIGSTOP}
+    for number in signal.valid_signals() - untouched:
         if signal.getsignal(number) not in (signal.SIG_DFL, None):
             signal.signal(number, signal.SIG_DFL)
-    # The launcher itself must not react to it.
+    # The launcher itself must not react to SIGINT.
     signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT,))
     signal.signal(signal.SIGINT, signal.default_int_handler)
 

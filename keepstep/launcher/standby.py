@@ -1,5 +1,4 @@
-"""A standby: a forked process that waits to become a rank of the next generation, with its memory
-prepared.
+"""A standby: a fork that prepares its memory, and waits to become a rank of the next generation.
 
 A fork shares all memory with its launcher. The first write to a page, or the first read of a
 library page, costs a page fault and often a copy. These faults take more than half of a rank's time
@@ -43,8 +42,9 @@ _WRITTEN_PAGES = re.compile(rb"\x81+")
 
 
 def prefault_pages(rank: int) -> None:
-    """Take the page faults for all pages that ``rank``, a process forked from the same launcher,
-    has used so far.
+    """Take the page faults for all pages that a rank has used so far.
+
+    ``rank``: the pid of a fork of the same launcher.
     """
     madvise = ctypes.CDLL(None).madvise
     # The rank may have ended.
@@ -54,17 +54,16 @@ def prefault_pages(rank: int) -> None:
             pages = pagemap.read((end - start) // _PAGE * 8)[7::8]
             for used, advice in ((_READ_PAGES, _POPULATE_READ), (_WRITTEN_PAGES, _POPULATE_WRITE)):
                 for run in used.finditer(pages):
-                    address, size = start + run.start() * _PAGE, (run.end() - run.start()) * _PAGE
+                    address = start + run.start() * _PAGE
+                    size = (run.end() - run.start()) * _PAGE
                     madvise(ctypes.c_void_p(address), ctypes.c_size_t(size), advice)
 
 
 def _mappings() -> list[tuple[int, int]]:
-    """Return the address ranges of this process's private memory: libraries, heaps and malloc's
-    mappings.
-    """
+    """Return this process's private address ranges: libraries, heaps and malloc's mappings."""
     with open("/proc/self/maps") as file:
-        found = [_MAPPING.match(line) for line in file]
-    return [(int(m[1], 16), int(m[2], 16)) for m in found if m is not None]
+        matches = [_MAPPING.match(line) for line in file]
+    return [(int(match[1], 16), int(match[2], 16)) for match in matches if match is not None]
 
 
 def wait_for_order(
@@ -78,9 +77,8 @@ def wait_for_order(
     """
     pid, rank = next(iter(ranks.items()))
     with socket.socket(fileno=socket_fd) as link:
-        if _await_first_step(link, NodeFiles(shm).status_page(rank)) and _has_free_memory(
-            len(ranks)
-        ):
+        is_idle = _await_first_step(link, NodeFiles(shm).status_page(rank))
+        if is_idle and _has_free_memory(standbys=len(ranks)):
             prefault_pages(pid)
         data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 1)
     return (decode_message(data, StartRank), fds[0]) if data else None
@@ -110,8 +108,6 @@ def _has_stepped(status_page: Path) -> bool:
 
 
 def _has_free_memory(standbys: int) -> bool:
-    """Return whether memory would suffice even if each standby copied all that it shares with the
-    launcher.
-    """
+    """Whether memory suffices even if each standby copies all that it shares with the launcher."""
     shared_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     return free_memory() > standbys * shared_bytes

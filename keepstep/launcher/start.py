@@ -17,11 +17,13 @@ def start() -> None:
     original_path = list(sys.path)
     standard_library = os.path.dirname(os.__file__)
     install_folder = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-    sys.path.sort(
-        key=lambda entry: (
-            0 if entry.startswith(standard_library) else 1 if entry == install_folder else 2
-        )
-    )
+
+    def search_order(entry: str) -> int:
+        if entry.startswith(standard_library):
+            return 0
+        return 1 if entry == install_folder else 2
+
+    sys.path.sort(key=search_order)
     if sys.argv[1] == "warm":
         from keepstep.launcher.warm.warm_launcher import main
     elif sys.argv[1] == "exec":

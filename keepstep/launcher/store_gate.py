@@ -1,5 +1,6 @@
-"""Serves PyTorch's rendezvous store behind a gate, because the store has no login: whoever reaches
-it can take the place of a rank.
+"""Serves PyTorch's rendezvous store behind a gate.
+
+The store has no login: whoever reaches it can take the place of a rank.
 
 The gate owns the port that ranks know. It refuses untrusted peers before it reads a byte, and
 relays all other connections to the store. The store accepts only a TCP socket, which all users of
@@ -70,9 +71,7 @@ def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
 
 
 class StoreProxy:
-    """Relays connections from ``listener`` to ``inner``, a listener that only this gate
-    can reach.
-    """
+    """Relays connections from ``listener`` to ``inner``, which only this gate can reach."""
 
     def __init__(self, listener: socket.socket, shm: Path) -> None:
         self._listener = listener
@@ -115,7 +114,8 @@ class StoreProxy:
                     self._shm, to_endpoint(outer.getsockname()), to_endpoint(peer)
                 )
                 if who is None and not was_reset(outer):  # in this order
-                    relays.add(relay := asyncio.create_task(self._relay(outer)))
+                    relay = asyncio.create_task(self._relay(outer))
+                    relays.add(relay)
                     relay.add_done_callback(relays.discard)
                 else:
                     report_untrusted_peer(

@@ -29,10 +29,11 @@ _BACKGROUND = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGQUIT - 1)
 
 @dataclass(frozen=True)
 class ProcessTreeEntry:
-    """``forked``: runs its parent's program.
+    """The facts about a process that decide when it gets SIGTERM.
 
-    ``background``: a shell started it and did not wait. ``reads``, ``writes``: pipes at stdin,
-    stdout, stderr.
+    ``forked``: runs its parent's program.
+    ``background``: a shell started it and did not wait.
+    ``reads``, ``writes``: pipes at stdin, stdout, stderr.
     """
 
     pid: int
@@ -45,10 +46,8 @@ class ProcessTreeEntry:
 
     @property
     def is_shell(self) -> bool:
-        return (
-            os.path.basename(self.command.split(b"\0", 1)[0]).lstrip(b"-").decode(errors="replace")
-            in SHELLS
-        )
+        program = os.path.basename(self.command.split(b"\0", 1)[0])
+        return program.lstrip(b"-").decode(errors="replace") in SHELLS
 
     @property
     def is_helper(self) -> bool:
@@ -67,23 +66,24 @@ def pids_to_signal(
     once. A process that reads from a pipe must still receive the writer's last output, and ends by
     itself afterwards.
     """
-    found = []
+    pids = []
     queue = list(roots)
     while queue:
         process = tree.get(queue.pop(0))
-        if process is None or any(
-            process.reads in other.writes for other in tree.values() if other.pid != process.pid
-        ):
+        if process is None:
+            continue
+        others = (other for other in tree.values() if other.pid != process.pid)
+        if any(process.reads in other.writes for other in others):
             continue
         if process.pid not in signaled:
-            found.append(process.pid)
+            pids.append(process.pid)
         elif process.is_shell:
             queue += [
                 other.pid
                 for other in tree.values()
                 if other.parent == process.pid and not other.background
             ]
-    return found
+    return pids
 
 
 @dataclass
@@ -103,11 +103,8 @@ class RankTermination:
         ``orphans``: the rank's processes whose parents have ended. An orphan counts until its exit
         code is known, even if it has ended.
         """
-        roots = [
-            pid
-            for pid in ([self.root] if self.code is None else []) + list(orphans)
-            if read_process_state(pid) not in (None, "Z")
-        ]
+        unreaped = [self.root, *orphans] if self.code is None else list(orphans)
+        roots = [pid for pid in unreaped if read_process_state(pid) not in (None, "Z")]
         pids = (pid for root_pid in roots for pid in (root_pid, *list_descendants(root_pid)))
         tree = {process.pid: process for process in map(read_process, pids) if process is not None}
         helpers = [pid for pid in roots if pid != self.root and pid in tree and tree[pid].is_helper]
@@ -139,7 +136,10 @@ class RankTermination:
         """
         assert self.code is not None
         others = [code for code in self.codes if code not in _BY_SIGTERM]
-        return next(filter(None, others), 0) if self.code in _BY_SIGTERM and others else self.code
+        if self.code not in _BY_SIGTERM or not others:
+            return self.code
+        failures = [code for code in others if code != 0]
+        return failures[0] if failures else 0
 
 
 def read_process(pid: int) -> ProcessTreeEntry | None:
