@@ -39,16 +39,16 @@ class NoRoomForSnapshots(StateError):
 
 
 def count_fitting_slots(shm: Path, size: int, local_ranks: int) -> int:
-    """Return how many slots of ``size`` bytes each local rank may have, at most SLOTS, including
-    existing ones.
+    """Return how many slots of ``size`` bytes each local rank may have, at most SLOTS.
 
-    Raises OSError.
+    That includes existing ones. Raises OSError.
     """
-    each = size * max(1, local_ranks)
-    reclaim_memory(shm, (SLOTS * each - _count_held(shm)) * MARGIN)
-    return min(SLOTS, int(_capacity_bytes(shm) // each)) or int(
-        _capacity_bytes(shm, evict=True) >= each
-    )  # without any slot, the job would fail
+    node_bytes = size * max(1, local_ranks)
+    reclaim_memory(shm, (SLOTS * node_bytes - _count_held(shm)) * MARGIN)
+    slots = min(SLOTS, int(_capacity_bytes(shm) // node_bytes))
+    if slots == 0 and _capacity_bytes(shm, evict=True) >= node_bytes:
+        return 1  # without any slot, the job would fail
+    return slots
 
 
 def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> None:
@@ -58,11 +58,11 @@ def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> N
     checkpoint. Without parity, only the loss of a node does.
     """
     files = NodeFiles(shm)
-    slots = sum(
-        size * max(0, 2 - sum(files.snapshot(rank, slot).exists() for slot in range(SLOTS)))
-        for rank, size in sizes.items()
-    )
-    wanted = (slots + parity) * MARGIN
+    slot_bytes = 0
+    for rank, size in sizes.items():
+        existing = [slot for slot in range(SLOTS) if files.snapshot(rank, slot).exists()]
+        slot_bytes += size * max(0, 2 - len(existing))
+    wanted = (slot_bytes + parity) * MARGIN
     missing = wanted - reclaim_memory(shm, wanted)
     if missing > 0:
         remedy = f"Enlarge shared memory ({shm.parent}) and the memory limit, or use more nodes"
@@ -99,8 +99,9 @@ def no_capacity_error(
     except OSError as unreadable:
         there = "its folder cannot be read"
         error = unreadable
+    cause = f" ({error.strerror})" if error else ""
     return NoRoomForSnapshots(
-        f"Cannot save the training state{f' ({error.strerror})' if error else ''}. "
+        f"Cannot save the training state{cause}. "
         f"One snapshot needs {needed:,.0f} MiB on this node, and {there}. "
         f"Enlarge shared memory ({shm.parent}) and the memory limit to hold {SLOTS * needed:,.0f} "
         f"MiB, or use larger nodes. Sharded state needs up to {2 * needed:,.0f} MiB more for "

@@ -13,8 +13,9 @@ from keepstep.snapshot.writing.slot_file import SlotFile
 
 
 class SnapshotDraft:
-    """``arrays`` are live, those of the shared part first.
+    """A snapshot on its way into a slot.
 
+    ``arrays`` are live, those of the shared part first.
     Nothing happens to the slot until ``open``, which any thread may call.
 
     ``cold``: memory had to be reserved or page-locked. ``written`` counts bytes.
@@ -39,7 +40,7 @@ class SnapshotDraft:
         self.written = 0
 
     def open(self) -> None:
-        """Raises OSError if shared memory is full."""
+        """Reserve the slot and mark it as WRITING. Raises OSError if shared memory is full."""
         self.cold = self.slot.reserve(self.header.end, self._plan, self.devices)
         self.slot.begin(self.header)
 

@@ -66,9 +66,7 @@ class SnapshotInterval:
         return step % self.every == 0
 
     def decide(self) -> int:
-        """Return the smallest interval that is cheap enough, or the current one without
-        observations.
-        """
+        """Return the smallest cheap enough interval; without observations, the current one."""
         if not self.auto or not self._steps or not self._stalls:
             return self.every
         stall = median(self._stalls)
@@ -81,7 +79,9 @@ class SnapshotInterval:
             every = max(smallest_interval(stall, step * SHARE), relaxed)
         if len(self._stalls) < FEWEST_STALLS:
             every = min(every, self.every)
-        return every if self._agreed else 1 << (every - 1).bit_length()
+        if self._agreed:
+            return every
+        return 1 << (every - 1).bit_length()  # rounded up to a power of two
 
 
 def smallest_interval(stall: float, allowed: float) -> int:
@@ -91,6 +91,7 @@ def smallest_interval(stall: float, allowed: float) -> int:
 
 def is_decision_step(step: int) -> bool:
     """Whether the interval is decided at this step: at 8, 16, 32, and then every 64 steps."""
-    return step % STEPS_BETWEEN_DECISIONS == 0 or (
-        FIRST_DECISION_STEP <= step < STEPS_BETWEEN_DECISIONS and step & (step - 1) == 0
-    )
+    if step % STEPS_BETWEEN_DECISIONS == 0:
+        return True
+    is_power_of_two = step & (step - 1) == 0
+    return is_power_of_two and FIRST_DECISION_STEP <= step < STEPS_BETWEEN_DECISIONS

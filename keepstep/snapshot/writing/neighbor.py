@@ -1,5 +1,4 @@
-"""Sends a rank's own state to the next node after each snapshot, so that losing a node costs no
-step.
+"""Sends a rank's own part of each snapshot to the next node, so that a lost node costs no step.
 
 With data parallelism, other nodes already have the model and the optimizer. They lack only a few
 kilobytes: random generators, the data position and buffers. The rank sends these itself, because
@@ -90,7 +89,8 @@ class NeighborSender:
         deadline = time.monotonic() + limit_s
         while self._unsent:
             try:
-                self._unsent = self._unsent[connection.send(self._unsent, socket.MSG_NOSIGNAL) :]
+                sent_bytes = connection.send(self._unsent, socket.MSG_NOSIGNAL)
+                self._unsent = self._unsent[sent_bytes:]
             except BlockingIOError:
                 writable = select.poll()
                 writable.register(connection, select.POLLOUT)

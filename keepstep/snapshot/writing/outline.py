@@ -1,7 +1,4 @@
-"""Remembers the structure of a state tree, so that the next tree with the same structure is read
-much faster.
-
-PURE.
+"""Remembers the structure of a state tree, to read the next such tree much faster. PURE.
 
 ``TreeOutline.read`` returns None unless the known skeleton reproduces the tree exactly, with the
 same array types, shapes and layouts. It keeps only the structure of earlier trees, so replaced
@@ -45,10 +42,9 @@ def _forms(arrays: Sequence[Any]) -> Iterator[tuple[Any, Any, Any]]:
 
 
 def _build_reader(node: Any) -> _LeafReader:
-    """Return a function that collects the leaves below ``node`` and returns whether the structure
-    matches.
+    """Return a function that collects the leaves below ``node``.
 
-    Leaf types are checked later.
+    That function returns whether the structure matches. Leaf types are checked later.
     """
     if isinstance(node, list):
         return _build_sequence_reader(list, node)
@@ -57,13 +53,11 @@ def _build_reader(node: Any) -> _LeafReader:
         return _read_array
     if tag == "v":
         return _read_scalar
-    if tag != "t" and any(key == SHARDED for key, _ in body):
+    if tag == "t":
+        return _build_sequence_reader(tuple, body)
+    if any(key == SHARDED for key, _ in body):
         return _build_shard_reader(dict(body))
-    return (
-        _build_sequence_reader(tuple, body)
-        if tag == "t"
-        else _build_mapping_reader(MAPPINGS[tag], body)
-    )
+    return _build_mapping_reader(MAPPINGS[tag], body)
 
 
 def _read_array(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
@@ -118,10 +112,10 @@ def _build_mapping_reader(kind: Any, items: Sequence[tuple[Any, Any]]) -> _LeafR
 
     def read_packed(value: PackedArrays, arrays: list[Any]) -> bool:
         if known != [value.form]:
-            found: list[Any] = []
-            if not read(value.unpack(), found, []) or list(map(id, found)) != list(
-                map(id, value.arrays)
-            ):
+            unpacked: list[Any] = []
+            if not read(value.unpack(), unpacked, []):
+                return False
+            if list(map(id, unpacked)) != list(map(id, value.arrays)):
                 return False
             known[:] = [value.form]
         arrays.extend(value.arrays)
@@ -139,8 +133,9 @@ def _build_mapping_reader(kind: Any, items: Sequence[tuple[Any, Any]]) -> _LeafR
 
 
 def _combine_readers(readers: Sequence[_LeafReader]) -> _LeafReader:
-    """Return a function that reads one value per reader, with fast paths for containers that hold
-    only arrays or only scalars.
+    """Return a function that reads one value per reader.
+
+    It has fast paths for containers that hold only arrays or only scalars.
     """
 
     def only_arrays(values: Any, arrays: list[Any], scalars: list[Any]) -> bool:

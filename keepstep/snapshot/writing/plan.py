@@ -39,12 +39,13 @@ class SectionPlan:
 
     def read(self, tree: Any) -> tuple[list[Any], list[Any]] | None:
         """Return the (arrays, scalars) of ``tree``, or None if it needs another plan."""
-        found = self.outline.read(tree)
-        if found is None or any(
-            _identity(found[0][i]) != _identity(found[0][first]) for i, first in self.tied.items()
-        ):
+        leaves = self.outline.read(tree)
+        if leaves is None:
             return None
-        return found
+        arrays, _ = leaves
+        if any(_identity(arrays[i]) != _identity(arrays[first]) for i, first in self.tied.items()):
+            return None
+        return leaves
 
     def describe(self, scalars: Sequence[Any]) -> bytes:
         return f'{self.text},"scalars":{encode_scalars(scalars)}}}'.encode()
@@ -52,6 +53,8 @@ class SectionPlan:
 
 @dataclass(frozen=True)
 class SlotPlan:
+    """The layout of both parts of a slot."""
+
     shared: SectionPlan
     own: SectionPlan
 
@@ -70,15 +73,15 @@ class SlotPlan:
         of the shared part too: ranks learn them at different steps, and a shared part must be equal
         on all nodes.
         """
-        maybe = [
+        maybe_frozen = [
             path
             for part in (self.shared, self.own)
             for path in part.large
             if path not in part.frozen.changing
         ]
-        return self.shared.describe(shared_scalars), self.own.describe(own_scalars)[
-            :-1
-        ] + _encode_frozen_suffix(maybe)
+        shared_text = self.shared.describe(shared_scalars)
+        own_text = self.own.describe(own_scalars).removesuffix(b"}")
+        return shared_text, own_text + _encode_frozen_suffix(maybe_frozen)
 
     def settle(self, own: bytes) -> bytes:
         """Return the own description with the arrays that the copy has found frozen.
@@ -112,32 +115,24 @@ def plan_section(
     text = f'{{"skeleton":{json.dumps(skeleton)},"leaves":{json.dumps(specs_to_json(specs))}'
     text += f',"tied":{json.dumps({specs[i].path: specs[first].path for i, first in tied.items()})}'
     large = tuple(s.path for s in chosen if s.size >= LARGE)
-    return SectionPlan(
-        TreeOutline(skeleton, arrays),
-        indices,
-        chosen,
-        plan_layout(chosen),
-        text,
-        tied,
-        large,
-        frozen,
-    ), (arrays, scalars)
+    outline = TreeOutline(skeleton, arrays)
+    plan = SectionPlan(outline, indices, chosen, plan_layout(chosen), text, tied, large, frozen)
+    return plan, (arrays, scalars)
 
 
 def _find_tied_arrays(specs: Sequence[LeafSpec], arrays: Sequence[Any]) -> dict[int, int]:
     firsts: dict[Hashable, int] = {}
-    found = {
-        i: firsts.setdefault(_identity(arrays[i]), i)
-        for i, spec in enumerate(specs)
-        if spec.size and spec.kind != "scalar"
-    }
-    return {i: first for i, first in found.items() if first != i}
+    tied = {}
+    for i, spec in enumerate(specs):
+        if spec.size and spec.kind != "scalar":
+            first = firsts.setdefault(_identity(arrays[i]), i)
+            if first != i:
+                tied[i] = first
+    return tied
 
 
 def _identity(array: Any) -> Hashable:
-    """Return a value that two live arrays have in common only if they are the same view of the same
-    memory.
-    """
+    """Return a key that two live arrays share only if they are the same view of the same memory."""
     if hasattr(array, "data_ptr"):
         return (
             array.data_ptr() or id(array),

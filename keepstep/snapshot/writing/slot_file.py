@@ -35,6 +35,8 @@ _WORDS = struct.Struct("<II")  # state and pinned
 
 
 class SlotFile:
+    """A rank's handle on one slot, whose file may not exist yet."""
+
     def __init__(self, path: Path) -> None:
         self.path = path
         self._name = os.fsencode(path)
@@ -138,10 +140,8 @@ class SlotFile:
             self.capacity = max(before, padded_size(size))
             if self.capacity > before:
                 os.posix_fallocate(fd, 0, self.capacity)
-            # Saves page faults.
-            self.memory = mmap.mmap(
-                fd, self.capacity, mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)
-            )
+            populate = getattr(mmap, "MAP_POPULATE", 0)  # saves page faults
+            self.memory = mmap.mmap(fd, self.capacity, mmap.MAP_SHARED | populate)
         finally:
             os.close(fd)
         return self.capacity > before
@@ -175,9 +175,8 @@ class SlotFile:
         blocks = [copier.copy(part) for copier, part in zip(self.copiers, arrays, strict=True)]
         sums = []
         places = header.shared_sections()[1], header.own_sections()[1]
-        for block_sums, text, place in zip(
-            blocks, (texts[0], plan.settle(texts[1])), places, strict=True
-        ):
+        settled_texts = texts[0], plan.settle(texts[1])
+        for block_sums, text, place in zip(blocks, settled_texts, places, strict=True):
             memory[place] = block_sums + text
             sums.append(xxhash.xxh3_64_intdigest(memory[place]))
         self.header = replace(header, shared_xxh3=sums[0], own_xxh3=sums[1])

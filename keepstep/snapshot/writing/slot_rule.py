@@ -1,5 +1,6 @@
-"""PURE: which slots a rank may overwrite while the agents run rounds (see
-``workers.replication.round_rules``).
+"""PURE: which slots a rank may overwrite while the agents run rounds.
+
+For those, see ``workers.replication.round_rules``.
 
 A rank holds the safe step, its pinned step, and its pending step: the one that a round may make
 safe. So the ranks always have a step in common, however late each one sees a verdict.
@@ -19,10 +20,8 @@ def pending_step(headers: Sequence[SlotHeader], verdict: RoundVerdict) -> int | 
 
     Later ones do not count, or checkpoints would fill all slots during a long round.
     """
-    return min(
-        (h.step for h in headers if h.complete and h.large and h.step >= verdict.first_pending),
-        default=None,
-    )
+    steps = (header.step for header in headers if header.complete and header.large)
+    return min((step for step in steps if step >= verdict.first_pending), default=None)
 
 
 def is_behind(verdict: RoundVerdict, step: int, every: int) -> bool:
@@ -54,7 +53,8 @@ def choose_slot(
     missing = [i for i, header in enumerate(headers) if header is NOTHING]
     new = missing if len(headers) - len(missing) < limit else []
     last_resort = list_free_slots(headers, replace(verdict, safe=verdict.agreed)) if urgent else []
-    return next(iter([*list_free_slots(headers, verdict), *new, *last_resort]), None)
+    candidates = [*list_free_slots(headers, verdict), *new, *last_resort]
+    return candidates[0] if candidates else None
 
 
 def list_free_slots(headers: Sequence[SlotHeader], verdict: RoundVerdict) -> list[int]:

@@ -1,5 +1,4 @@
-"""Writes snapshots: it copies the newest training state into shared memory, which outlives the
-process.
+"""Copies the newest training state into shared memory, which outlives the process.
 
 - A pinned slot is never overwritten, nor the newest complete one. For large states, ``slot_rule``
   says which slots stay instead. Only the final state of a stage outranks them: see
@@ -54,8 +53,9 @@ HELD_WAIT_S = 120.0  # for a checkpoint or a round, if the last snapshot needs i
 
 @dataclass(frozen=True)
 class WriteResult:
-    """``cold`` means that memory had to be reserved or page-locked, so the duration is
-    not typical.
+    """How a snapshot was written.
+
+    ``cold``: memory had to be reserved or page-locked, so the duration is not typical.
     """
 
     pinned: bool
@@ -97,11 +97,12 @@ class SnapshotWriter:
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
         self.limit = SLOTS  # number of slots that fit into memory
-        self.newest = max((s.header.step for s in self._slots if s.header.complete), default=0)
+        self.newest = max(self.list_steps(), default=0)
 
     def verdict(self) -> RoundVerdict | None:
         """Return what the agents' rounds have settled, or None if this rank takes part in none."""
-        verdict = self._verdict = self._rounds.verdict() or self._verdict
+        verdict = self._rounds.verdict() or self._verdict
+        self._verdict = verdict
         if (
             verdict is None
             and any(slot.header.large for slot in self._slots)
@@ -122,7 +123,7 @@ class SnapshotWriter:
         """
         if not (self.has_removed_slots and self._await_folder()):
             return
-        # The cleaner is still at work, so the next step tries again.
+        # If the cleaner is still at work, the next step tries again.
         with contextlib.suppress(OSError):
             # If memory is short, the oldest frees some.
             for slot in sorted(self._slots, key=lambda slot: slot.header.sequence):
@@ -139,9 +140,10 @@ class SnapshotWriter:
         Another user may have taken its name. Only the first call waits in vain.
         """
         deadline = time.monotonic() + self._folder_wait_s
-        while (
-            not (is_ours := _find_owner(self._shm) == self._owner) and time.monotonic() < deadline
-        ):
+        while True:
+            is_ours = _find_owner(self._shm) == self._owner
+            if is_ours or time.monotonic() >= deadline:
+                break
             time.sleep(ROUND_POLL_S)
         self._folder_wait_s = FOLDER_WAIT_S if is_ours else 0.0
         return is_ours
@@ -158,13 +160,7 @@ class SnapshotWriter:
         verdict = self.verdict()
         if verdict is None:
             return None
-        return (
-            verdict.agreed
-            if any(
-                slot.header.complete and slot.header.step == verdict.agreed for slot in self._slots
-            )
-            else 0
-        )
+        return verdict.agreed if verdict.agreed in self.list_steps() else 0
 
     def accepts_snapshot(self, step: int, pin: bool, is_last: bool = False) -> bool:
         """Whether a snapshot of ``step`` is of use and has a slot.
@@ -176,15 +172,16 @@ class SnapshotWriter:
         if verdict is None or self.limit < 2:
             return self._choose(pin) is not None
         self._newest()
-        if not is_last and not (pin and not self._pinned()):
-            return (
-                slot_rule.wants_snapshot([slot.header for slot in self._slots], verdict, step)
-                and self._choose(False) is not None
-            )
+        may_wait = is_last or (pin and not self._pinned())
+        if not may_wait:
+            is_wanted = slot_rule.wants_snapshot(self._headers(), verdict, step)
+            return is_wanted and self._choose(pin=False) is not None
         deadline = time.monotonic() + ROUND_WAIT_S
-        while (slot := self._choose(pin)) is None and time.monotonic() < deadline:
+        while self._choose(pin) is None:
+            if time.monotonic() >= deadline:
+                return False
             time.sleep(ROUND_POLL_S)
-        return slot is not None
+        return True
 
     def write(self, step: int, shared: Any, own: Any, pin: bool) -> WriteResult | None:
         """Save the state of ``step`` now. See ``draft``."""
@@ -204,21 +201,16 @@ class SnapshotWriter:
 
         Until the draft is committed or given up, call only ``verdict``, ``copy`` and ``commit``.
         """
-        plan, (shared_arrays, shared_scalars), (own_arrays, own_scalars) = self._read_state(
-            shared, own
-        )
-        arrays = [shared_arrays[i] for i in plan.shared.indices] + [
-            own_arrays[i] for i in plan.own.indices
-        ]
+        plan, shared_leaves, own_leaves = self._read_state(shared, own)
+        shared_arrays, shared_scalars = shared_leaves
+        own_arrays, own_scalars = own_leaves
+        arrays = [shared_arrays[i] for i in plan.shared.indices]
+        arrays += [own_arrays[i] for i in plan.own.indices]
         texts = plan.describe(shared_scalars, own_scalars)
-        sizes = (
-            *plan.sizes,
-            *(
-                checksums_size(image) + len(text)
-                for image, text in zip(plan.sizes, texts, strict=True)
-            ),
-        )
-        needed = padded_size(HEADER + sum(sizes))
+        shared_size, own_size = plan.sizes
+        shared_text_size = checksums_size(shared_size) + len(texts[0])
+        own_text_size = checksums_size(own_size) + len(texts[1])
+        needed = padded_size(HEADER + shared_size + own_size + shared_text_size + own_text_size)
         if needed - SPARE > self.size:
             self._admit(needed)
         slot = self._choose(pin)
@@ -228,30 +220,32 @@ class SnapshotWriter:
         if slot is None:
             return None
         self._sequence += 1
-        pin = pin and not self._pinned()
-        counts = (
-            self._place.rank,
-            self._place.world_size,
-            step,
-            self._place.generation,
-            self._sequence,
+        header = SlotHeader(
+            state=COMPLETE,
+            pinned=pin and not self._pinned(),
+            rank=self._place.rank,
+            world_size=self._place.world_size,
+            step=step,
+            generation=self._place.generation,
+            sequence=self._sequence,
+            shared_arrays=shared_size,
+            own_arrays=own_size,
+            shared_text=shared_text_size,
+            own_text=own_text_size,
+            shared_xxh3=0,
+            own_xxh3=0,
         )
-        header = SlotHeader(COMPLETE, pin, *counts, sizes[0], sizes[1], sizes[2], sizes[3], 0, 0)
-        large = (
-            large
-            or (self._neighbor is not None and header.own_bytes > MAX_BYTES)
-            or self.verdict() is not None
-        )
+        is_too_large_to_send = self._neighbor is not None and header.own_bytes > MAX_BYTES
+        large = large or is_too_large_to_send or self.verdict() is not None
         return SnapshotDraft(slot, replace(header, large=large), plan, arrays, texts)
 
     def copy(self, draft: SnapshotDraft) -> WriteResult:
         """Copy a draft now, and commit it. Raises OSError if shared memory is full."""
         draft.open()
-        draft.fill(
-            copy_to_host(draft.parts(draft.arrays), draft.devices, draft.slot.is_locked)
-            if draft.devices
-            else draft.arrays
-        )
+        if draft.devices:
+            draft.fill(copy_to_host(draft.parts(draft.arrays), draft.devices, draft.slot.is_locked))
+        else:
+            draft.fill(draft.arrays)
         self.commit(draft)
         return WriteResult(draft.header.pinned, draft.cold)
 
@@ -270,33 +264,33 @@ class SnapshotWriter:
         """Check capacity before creating or growing a slot, and free slots that no longer fit."""
         self.size = size
         newest = self._newest()
-        # However full memory gets, it can reuse that.
-        has_one = newest is not None and padded_size(newest.header.end) >= size - SPARE
-        self.limit = min(
-            self.limit,
-            max(has_one, count_fitting_slots(self._shm, size, self._place.local_world_size)),
-        )
-        made = [s for s in self._slots if s.exists]
-        for slot in self._spare()[: max(0, len(made) - max(1, self.limit))]:
+        fitting = count_fitting_slots(self._shm, size, self._place.local_world_size)
+        # However full memory gets, the rank can reuse its newest slot.
+        can_reuse = newest is not None and padded_size(newest.header.end) >= size - SPARE
+        fewest = 1 if can_reuse else 0
+        self.limit = min(self.limit, max(fewest, fitting))
+        existing = [slot for slot in self._slots if slot.exists]
+        surplus = max(0, len(existing) - max(1, self.limit))
+        for slot in self._spare()[:surplus]:
             slot.drop()
 
     def _spare(self) -> list[SlotFile]:
         """Return the existing slots that may be overwritten, best first."""
         newest = self._newest()
-        if self.limit > 1 and (verdict := self.verdict()) is not None:
-            return [
-                self._slots[i]
-                for i in slot_rule.list_free_slots([slot.header for slot in self._slots], verdict)
-            ]
+        verdict = self.verdict() if self.limit > 1 else None
+        if verdict is not None:
+            return [self._slots[i] for i in slot_rule.list_free_slots(self._headers(), verdict)]
         return self._unheld(newest)
 
     def _unheld(self, newest: SlotFile | None) -> list[SlotFile]:
         usable = [
-            s
-            for s in self._slots
-            if s.exists and s is not newest and not (s.header.complete and s.header.pinned)
+            slot
+            for slot in self._slots
+            if slot.exists
+            and slot is not newest
+            and not (slot.header.complete and slot.header.pinned)
         ]
-        return sorted(usable, key=lambda s: (s.header.complete, s.header.sequence))
+        return sorted(usable, key=lambda slot: (slot.header.complete, slot.header.sequence))
 
     def tend(self, pin_is_near: bool) -> None:
         """Give a large state a third slot from shortly before a checkpoint until that is written.
@@ -306,15 +300,16 @@ class SnapshotWriter:
         if self._devices is None or self._plan is None or self.limit < 2 or self._third.is_busy:
             return
         self._newest()
-        made = sum(slot.exists for slot in self._slots)
+        existing = sum(1 for slot in self._slots if slot.exists)
         if not (pin_is_near or self._pinned()):
-            if made == SLOTS and (spare := self._spare()):
+            spare = self._spare() if existing == SLOTS else []
+            if spare:
                 self._third.free(spare[0])
-        elif made == SLOTS - 1:
+        elif existing == SLOTS - 1:
             with contextlib.suppress(OSError):
-                self.limit = max(
-                    made, count_fitting_slots(self._shm, self.size, self._place.local_world_size)
-                )  # parity has its memory by now
+                # Parity has its memory by now.
+                fitting = count_fitting_slots(self._shm, self.size, self._place.local_world_size)
+                self.limit = max(existing, fitting)
             if self.limit == SLOTS:
                 self._third.create(self.size - SPARE, self._plan, self._devices)
 
@@ -349,35 +344,33 @@ class SnapshotWriter:
         held = [slot.header for slot in self._slots if slot.header.complete]
         if held and self._choose(pin=True) is None:
             unpinned = [header.step for header in held if not header.pinned]
-            invalidate_snapshot(
-                self._shm,
-                self._place.rank,
-                max(unpinned, default=min(header.step for header in held)),
-            )
+            step = max(unpinned) if unpinned else min(header.step for header in held)
+            invalidate_snapshot(self._shm, self._place.rank, step)
 
     def await_unpin(self, step: int, limit_s: float = UNPIN_WAIT_S) -> None:
         """Wait while ``step`` is the only pinned one."""
         deadline = time.monotonic() + limit_s
         while self._newest() and time.monotonic() < deadline:
-            if [
-                slot.header.step
-                for slot in self._slots
-                if slot.header.complete and slot.header.pinned
-            ] != [step]:
+            pinned = [header for header in self._headers() if header.complete and header.pinned]
+            if [header.step for header in pinned] != [step]:
                 return
             time.sleep(ROUND_POLL_S)
 
+    def _headers(self) -> list[SlotHeader]:
+        return [slot.header for slot in self._slots]
+
     def _newest(self) -> SlotFile | None:
+        """Refresh all headers, and return the newest complete slot."""
         for slot in self._slots:
             slot.refresh()
         return max(
-            (s for s in self._slots if s.header.complete),
-            key=lambda s: s.header.sequence,
+            (slot for slot in self._slots if slot.header.complete),
+            key=lambda slot: slot.header.sequence,
             default=None,
         )
 
     def _pinned(self) -> bool:
-        return any(s.header.complete and s.header.pinned for s in self._slots)
+        return any(slot.header.complete and slot.header.pinned for slot in self._slots)
 
     def _choose(self, pin: bool) -> SlotFile | None:
         """Return the slot to overwrite.
@@ -394,22 +387,22 @@ class SnapshotWriter:
         return self._best(pin)
 
     def _best(self, pin: bool) -> SlotFile | None:
-        """Existing slots have warm memory, so a third one is created only for a pin.
+        """Return the best slot to overwrite or create, without waiting.
 
+        Existing slots have warm memory, so a third one is created only for a pin.
         If only one fits, it is used for checkpoints.
         """
         if self.limit == 0:
             return None
         newest = self._newest()
-        if self.limit > 1 and (verdict := self.verdict()) is not None:
-            index = slot_rule.choose_slot(
-                [slot.header for slot in self._slots], verdict, self.limit, urgent=pin
-            )
+        verdict = self.verdict() if self.limit > 1 else None
+        if verdict is not None:
+            index = slot_rule.choose_slot(self._headers(), verdict, self.limit, urgent=pin)
             return None if index is None else self._slots[index]
         usable = self._unheld(newest)
         if usable:
             return usable[0]
-        missing = [s for s in self._slots if not s.exists]
+        missing = [slot for slot in self._slots if not slot.exists]
         if missing and SLOTS - len(missing) < self.limit:
             return missing[0]
         return newest if self.limit == 1 and pin and not self._pinned() else None
@@ -417,26 +410,24 @@ class SnapshotWriter:
     def _read_state(
         self, shared: Any, own: Any
     ) -> tuple[SlotPlan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
-        """Return (layout, (arrays, scalars) of the shared part, (arrays, scalars) of the
-        own part).
-        """
+        """Return the layout, then the (arrays, scalars) of the shared and of the own part."""
         if self._plan is not None:
-            known = self._plan.shared.read(shared)
-            mine = self._plan.own.read(own)
-            if known is not None and mine is not None:
-                return self._plan, known, mine
+            shared_leaves = self._plan.shared.read(shared)
+            own_leaves = self._plan.own.read(own)
+            if shared_leaves is not None and own_leaves is not None:
+                return self._plan, shared_leaves, own_leaves
         place = self._place
-        shared_part, known = plan_section(
+        shared_part, shared_leaves = plan_section(
             shared, "shared", place.local_rank, place.local_world_size, self._frozen
         )
-        own_part, mine = plan_section(own, "own", 0, 1, self._frozen)
+        own_part, own_leaves = plan_section(own, "own", part=0, parts=1, frozen=self._frozen)
         self._plan = SlotPlan(shared_part, own_part)
         self.shape_changes += 1
-        return self._plan, known, mine
+        return self._plan, shared_leaves, own_leaves
 
 
 class ThirdSlotAllocator:
-    """Replaces items of ``slots``.
+    """Creates and frees the third slot in a thread, and replaces items of ``slots``.
 
     While it ``is_busy`` with one, that one does not exist, and must not be used.
     """
@@ -457,10 +448,11 @@ class ThirdSlotAllocator:
             self._thread.join()
         self._thread = None
         while self._made:
-            index, self._slots[index] = self._made.popitem()
+            index, slot = self._made.popitem()
+            self._slots[index] = slot
 
     def create(self, size: int, plan: SlotPlan, devices: set[Any]) -> None:
-        """Without memory, the slot stays missing."""
+        """Start to create the missing slot. Without memory, it stays missing."""
         index = next(i for i, slot in enumerate(self._slots) if not slot.exists)
         slot = SlotFile(self._slots[index].path)
 
@@ -475,13 +467,14 @@ class ThirdSlotAllocator:
         self._start(reserve)
 
     def free(self, slot: SlotFile) -> None:
-        missing = self._slots[self._slots.index(slot)] = SlotFile(slot.path)
+        missing = SlotFile(slot.path)
+        self._slots[self._slots.index(slot)] = missing
         missing.header = NOTHING
         self._start(slot.drop)
 
     def _start(self, work: Callable[[], None]) -> None:
         thread = threading.Thread(target=work, name="keepstep-slot", daemon=True)
-        # No thread is left, so a snapshot creates the slot when it needs it.
+        # If no thread is left, a snapshot creates the slot when it needs it.
         with contextlib.suppress(RuntimeError):
             thread.start()
             self._thread = thread
