@@ -25,10 +25,11 @@ _open: weakref.WeakSet[MappedFile] = weakref.WeakSet()
 
 
 class MappedFile:
-    """``places``: (start, size) in bytes by path.
+    """An open slot file from which saved arrays are read. Raises OSError.
 
-    None: those of the own part, which the first read looks up. Raises OSError. The file must still
-    have ``header`` after each read. It stays readable if it is removed or renamed.
+    ``places``: (start, size) in bytes by path. None: those of the own part, which the first read
+    looks up. The file must still have ``header`` after each read. It stays readable if it is
+    removed or renamed.
     """
 
     def __init__(
@@ -42,7 +43,7 @@ class MappedFile:
         _open.add(self)
 
     def mapped(self) -> mmap.mmap:
-        """The mapping ends with its last view. Raises OSError and ValueError."""
+        """Map the file. The mapping ends with its last view. Raises OSError and ValueError."""
         # Private, and writable because torch warns otherwise.
         return mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)
 
@@ -51,11 +52,11 @@ class MappedFile:
             memory = self.mapped()
             view = memoryview(memory)
             if self._places is None:
-                base, found = (
-                    self._header.own_sections()[0].start,
-                    view_slot(self._header, view).own.places,
-                )
-                self._places = {name: (base + start, size) for name, (start, size) in found.items()}
+                base = self._header.own_sections()[0].start
+                places = view_slot(self._header, view).own.places
+                self._places = {
+                    name: (base + start, size) for name, (start, size) in places.items()
+                }
         except (OSError, ValueError, StateError) as error:
             raise StateUnavailable(f"restore: cannot read {self._name}: {error}") from error
         for path, start, size in ranges:
@@ -68,10 +69,9 @@ class MappedFile:
             if at + size > len(view):
                 raise StateUnavailable(f"restore: {self._name} was truncated while it was read")
             if size >= LARGE:
+                page_offset = at % mmap.PAGESIZE
                 with contextlib.suppress(OSError):
-                    memory.madvise(
-                        POPULATE_READ, at - at % mmap.PAGESIZE, size + at % mmap.PAGESIZE
-                    )
+                    memory.madvise(POPULATE_READ, at - page_offset, size + page_offset)
             yield view[at : at + size]
         before = self._header
         now = parse_header(os.pread(self._file, PACKED_HEADER, 0))
@@ -83,9 +83,9 @@ class MappedFile:
 
 
 def _close_all() -> None:
-    """A loader's workers may start during a restore.
+    """Close all files in a fork, which must not keep their memory.
 
-    They must not keep the memory of these files.
+    A loader's workers may start during a restore.
     """
     for file in list(_open):
         file.close()

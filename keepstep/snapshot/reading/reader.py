@@ -1,6 +1,6 @@
-"""Opens the state that a rank restores: the slots of its node, or a folder of copies, such as a
-staged checkpoint.
+"""Opens the state that a rank restores.
 
+It is in the slots of the rank's node, or in a folder of copies, such as a staged checkpoint.
 Its arrays are SavedArrays, which are read later. Any mismatch with the saved description raises
 StateError.
 """
@@ -80,20 +80,13 @@ class OldRankTrees(LazyList):
     def trees(self, ranks: Sequence[int]) -> dict[int, Any]:
         new = [old for old in ranks if old not in self._trees]
         try:
-            for old in filter(self._here.__contains__, new):
-                self._add(
-                    old,
-                    describe_section(
-                        view_slot(self._here[old][1], memoryview(self._files[old].mapped())).own
-                    ),
-                )
+            for old in new:
+                if old in self._here:
+                    self._add(old, self._describe_local(old))
             others = [old for old in new if old not in self._here]
             if others:
-                for old, description in zip(
-                    others,
-                    self._elsewhere.ask([(old, *DESCRIPTION) for old in others]),
-                    strict=True,
-                ):
+                requests = [(old, *DESCRIPTION) for old in others]
+                for old, description in zip(others, self._elsewhere.ask(requests), strict=True):
                     self._add(old, bytes(description))
         except StateUnavailable:
             raise
@@ -103,6 +96,10 @@ class OldRankTrees(LazyList):
             ) from error
         return {old: self._trees[old] for old in ranks}
 
+    def _describe_local(self, old: int) -> bytes:
+        _, header = self._here[old]
+        return describe_section(view_slot(header, memoryview(self._files[old].mapped())).own)
+
     def _add(self, old: int, description: bytes) -> None:
         self._trees[old] = parse_description(description, self.holder(old))
         self._progress()
@@ -110,8 +107,9 @@ class OldRankTrees(LazyList):
 
 @dataclass(frozen=True)
 class RestoredState:
-    """``shared`` is equal on all ranks, ``own`` belongs to this rank.
+    """The saved state of one step, as a rank sees it.
 
+    ``shared`` is equal on all ranks, ``own`` belongs to this rank.
     If another number of ranks saved the state, ``own`` is None and
     ``ranks`` has the own trees of all ranks.
     """
@@ -123,16 +121,16 @@ class RestoredState:
 
 
 def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> RestoredState:
-    """The ``local_ranks`` together hold the shared arrays.
+    """Open a rank's snapshot of ``step``. The ``local_ranks`` together hold the shared arrays.
 
     Raises StateError and OSError, but does not verify checksums.
     """
     slots = {
-        r: (path, header)
-        for r, _, path, header in iter_headers(shm, local_ranks)
+        owner: (path, header)
+        for owner, _, path, header in iter_headers(shm, local_ranks)
         if header.complete and header.step == step
     }
-    missing = [r for r in local_ranks if r not in slots]
+    missing = [owner for owner in local_ranks if owner not in slots]
     if missing:
         raise StateError(f"{shm} has no complete snapshot of rank {missing[0]} at step {step}")
     return RestoredState(
@@ -153,7 +151,7 @@ def open_copies(
     """Open a folder of copies that the agent has verified. Raises StateError and OSError.
 
     ``saved_by``: the number of ranks that took them, if it may have others too. ``progress``: see
-    OldRanks.
+    OldRankTrees.
     """
     copies = list_copies(shm, folder, saved_by)
     wholes = [(path, header) for path, header in copies.items() if header.complete]
@@ -161,15 +159,15 @@ def open_copies(
         raise StateError(f"{shm / folder} lacks the state that all ranks share")
     shared = _read_section_tree(wholes, SectionKind.SHARED)
     here = index_local_sections(copies)
-    step = wholes[0][1].step
-    saved_by = wholes[0][1].world_size
+    _, first_header = wholes[0]
+    step = first_header.step
+    saved_by = first_header.world_size
     if saved_by == world_size:
         if rank not in here:
             raise StateError(f"{shm / folder} lacks the state of rank {rank}")
         return RestoredState(step, shared, _read_section_tree([here[rank]], SectionKind.OWN))
-    return RestoredState(
-        step, shared, None, OldRankTrees(saved_by, here, RemoteCopies(shm, folder), progress)
-    )
+    old_ranks = OldRankTrees(saved_by, here, RemoteCopies(shm, folder), progress)
+    return RestoredState(step, shared, own=None, ranks=old_ranks)
 
 
 def _read_section_tree(slots: Sequence[tuple[Path, SlotHeader]], part: SectionKind) -> Any:
@@ -177,16 +175,15 @@ def _read_section_tree(slots: Sequence[tuple[Path, SlotHeader]], part: SectionKi
     opened = [_open_section(path, header, part) for path, header in slots]
     first = opened[0][0]
     files = {
-        name: (file, size) for found, file in opened for name, (_, size) in found.places.items()
+        name: (file, size) for section, file in opened for name, (_, size) in section.places.items()
     }
     leaves = []
     for spec in specs_from_json(first.tree.leaves):
         file, size = files.get(spec.path, (None, 0))
-        if file is None or size != spec.size:
-            raise StateError(
-                f"the saved array {spec.path} "
-                f"{'is missing' if file is None else f'has {size} bytes instead of {spec.size}'}"
-            )
+        if file is None:
+            raise StateError(f"the saved array {spec.path} is missing")
+        if size != spec.size:
+            raise StateError(f"the saved array {spec.path} has {size} bytes instead of {spec.size}")
         leaves.append(SavedArray(spec, file))
     return unflatten_tree(first.tree.skeleton, leaves)
 
@@ -195,7 +192,7 @@ def _open_section(
     path: Path, header: SlotHeader, part: SectionKind
 ) -> tuple[SlotSection, MappedFile]:
     with map_slot(path, header) as data:
-        found, base = view_slot(header, data).part(part), header.sections(part)[0].start
-    return found, MappedFile(
-        path, {name: (base + start, size) for name, (start, size) in found.places.items()}, header
-    )
+        section = view_slot(header, data).part(part)
+    base = header.sections(part)[0].start
+    places = {name: (base + start, size) for name, (start, size) in section.places.items()}
+    return section, MappedFile(path, places, header)

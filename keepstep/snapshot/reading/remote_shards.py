@@ -26,7 +26,7 @@ from keepstep.state.saved_arrays import ArrayRange, SavedArray
 from keepstep.state.shards import SCATTERED
 from keepstep.state.tree import StateError, StateUnavailable, unflatten_tree
 
-PieceRange = tuple[int, str, int, int]  # an old rank, then a Range of its own part
+PieceRange = tuple[int, str, int, int]  # an old rank, then an ArrayRange of its own part
 DESCRIPTION = ArrayRange("", 0, 0)  # stands for the result of ``describe_section``
 SUMMARY = ArrayRange("", 1, 0)  # stands for a ``resize_summary.OldRankSummary``
 FRAME = struct.Struct("<?QQ")  # whether it is the text of an error, its size, its xxh3
@@ -34,21 +34,20 @@ SHARED_FILE = "shared"  # in a staged checkpoint
 
 
 def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, SlotHeader]:
-    """Return the finished files in a folder of copies or a staged checkpoint, or in the links to
-    it.
+    """Return the finished files in a folder of copies or a staged checkpoint, or in links to it.
 
     Raises OSError.
     """
     held = NodeFiles(shm).held(folder)
     paths = {path.name: path for place in (held, shm / folder) for path in sorted(place.glob("*"))}
-    found = {
-        path: header for path in paths.values() if (header := read_header(path)) and header.valid
-    }
-    return {
-        path: each
-        for path, each in found.items()
-        if each.state in (COMPLETE, OWN_ONLY) and world_size in (None, each.world_size)
-    }
+    copies = {}
+    for path in paths.values():
+        header = read_header(path)
+        if header is None or not header.valid:
+            continue
+        if header.state in (COMPLETE, OWN_ONLY) and world_size in (None, header.world_size):
+            copies[path] = header
+    return copies
 
 
 def index_local_sections(copies: dict[Path, SlotHeader]) -> dict[int, tuple[Path, SlotHeader]]:

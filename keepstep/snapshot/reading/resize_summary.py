@@ -46,23 +46,15 @@ def summarize_rank(rank: int, tree: dict[str, Any]) -> tuple[OldRankSummary, dic
             name: part for name, part in own.parts.items() if name in generators or name in own.lead
         }
         refused = [key for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
-        form.append(
-            (
-                list(loose),
-                own.lead,
-                list(own.random),
-                refused,
-                outline.of(own.parts | dict.fromkeys(loose)),
-            )
-        )
+        other_parts = outline.of(own.parts | dict.fromkeys(loose))
+        form.append((list(loose), own.lead, list(own.random), refused, other_parts))
         free += [
             _checksum(_OutlineBuilder(rank).of(value))
             for value in (*loose.values(), *own.random.values())
         ]
     boxes = [[list(offset), list(shape)] for *_, offset, shape in outline.boxes]
-    return OldRankSummary(
-        _checksum(form), free, boxes, any(own.lead for _, own in stages)
-    ), outline.pieces
+    has_lead = any(own.lead for _, own in stages)
+    return OldRankSummary(_checksum(form), free, boxes, has_lead), outline.pieces
 
 
 class _OutlineBuilder:
@@ -76,26 +68,18 @@ class _OutlineBuilder:
     def of(self, node: Any) -> Any:
         if is_sharded_node(node):
             layout = tuple(node[SHARDED]), tuple(node["placements"])
-            return (
-                SHARDED,
-                layout,
-                [self._piece(layout, offset, array) for offset, array in node["pieces"]],
-            )
+            pieces = [self._piece(layout, offset, array) for offset, array in node["pieces"]]
+            return SHARDED, layout, pieces
         if isinstance(node, dict):
             return type(node).__name__, [(key, self.of(value)) for key, value in node.items()]
         if isinstance(node, list | tuple):
-            return type(node).__name__, node if SCALARS.issuperset(map(type, node)) else [
-                self.of(value) for value in node
-            ]
-        # Without a digest, it must not pass as equal to that of another rank.
+            if SCALARS.issuperset(map(type, node)):
+                return type(node).__name__, node
+            return type(node).__name__, [self.of(value) for value in node]
         if isinstance(node, SavedArray):
-            return (
-                node.spec.kind,
-                node.spec.dtype,
-                node.shape,
-                node.digest,
-                self._rank if node.digest is None else None,
-            )
+            # Without a digest, an array must not pass as equal to that of another rank.
+            owner = self._rank if node.digest is None else None
+            return node.spec.kind, node.spec.dtype, node.shape, node.digest, owner
         return node
 
     def _piece(
@@ -134,9 +118,8 @@ class OldRankSample:
             self._stands_for[first] = members
             chosen.append(first)
             for i, value in enumerate(summaries[first].free):
-                chosen.append(
-                    next((old for old in others if summaries[old].free[i] != value), first)
-                )
+                differing = (old for old in others if summaries[old].free[i] != value)
+                chosen.append(next(differing, first))
         self.ranks = list(dict.fromkeys(chosen))
 
     def complete(
@@ -173,5 +156,6 @@ def _distribute_pieces(
         if sources:
             node["pieces"] = DistributedPieces(sources, holder)
     elif isinstance(node, dict | list | tuple):
-        for value in node.values() if isinstance(node, dict) else node:
-            _distribute_pieces(value, known, holder)
+        children = node.values() if isinstance(node, dict) else node
+        for child in children:
+            _distribute_pieces(child, known, holder)
