@@ -28,8 +28,6 @@ def block_checksums(data: memoryview) -> bytes:
 
 
 def matches_checksums(data: memoryview, sums: bytes | memoryview, start: int = 0) -> bool:
-    """Return whether ``data``, the blocks of an image from byte ``start`` on, has the checksums in
-    the image's ``sums``.
-    """
+    """Whether ``data``, the blocks of an image from byte ``start`` on, matches its ``sums``."""
     first = start // BLOCK * SUM
     return block_checksums(data) == sums[first : first + checksums_size(len(data))]

@@ -1,9 +1,11 @@
 """The format of a checkpoint in storage. PURE.
 
-``<storage>/checkpoints/step-<12
-digits>.a<attempt>.g<generation>/`` has ``shared-<node>.safetensors`` (this node's part of the
-arrays that all ranks share), ``rank-<r>.safetensors`` (the state of one rank) and
-``manifest.json``, written last and with its own checksum. A folder without it is not a checkpoint.
+``<storage>/checkpoints/step-<12 digits>.a<attempt>.g<generation>/`` has:
+
+- ``shared-<node>.safetensors``: this node's part of the arrays that all ranks share.
+- ``rank-<r>.safetensors``: the state of one rank.
+- ``manifest.json``: written last, with its own checksum. A folder without it is not a checkpoint.
+
 The manifest only lists the files. Each file describes itself in its index: see ``file_index``.
 
 A file's frozen arrays may be in ``<storage>/checkpoints/frozen/frozen-<checksums>.safetensors``
@@ -46,9 +48,8 @@ CHANGED_MANIFEST = "the manifest does not match its checksum, so its bytes were 
 _NAME = re.compile(r"step-(\d{12})\.a(\d{1,9})\.g(\d{1,9})")
 _FILE = re.compile(r"((shared|rank)-[0-9]{1,9}|frozen-[0-9a-f]{32})\.safetensors")
 _JOB_ID = re.compile(r"[\w.-]{0,64}", re.ASCII)
-# bytes; Unix seconds, in the year 6325.
-_LARGEST_FILE = 1 << 46
-_LATEST = 1 << 37
+_LARGEST_FILE = 1 << 46  # bytes
+_LATEST = 1 << 37  # Unix seconds, in the year 6325
 
 
 class IncompatibleCheckpoint(StateError):
@@ -57,7 +58,7 @@ class IncompatibleCheckpoint(StateError):
 
 @dataclass(frozen=True)
 class FileEntry:
-    """Checksums have 16 hex digits.
+    """One file in a manifest. Checksums have 16 hex digits.
 
     The index is the end of the file. Format 1 has only the first three fields.
     """
@@ -72,9 +73,7 @@ class FileEntry:
 
 @dataclass(frozen=True)
 class SavedTree:
-    """A skeleton (see snapshot.tree) and its arrays, as rows of [path, kind, dtype,
-    shape, bytes].
-    """
+    """A skeleton (see ``state.tree``) and its arrays, as [path, kind, dtype, shape, bytes] rows."""
 
     skeleton: Any
     leaves: list[list[Any]]
@@ -115,7 +114,7 @@ class InlineTrees:
 
 @dataclass(frozen=True)
 class CheckpointManifest:
-    """Times are in Unix seconds."""
+    """Says who saved a checkpoint, and which files it has. Times are in Unix seconds."""
 
     job_id: str
     attempt: int
@@ -151,9 +150,9 @@ def parse_folder_name(name: str) -> tuple[int, int, int] | None:
 def parse_base_name(url: str) -> tuple[int, int, int] | None:
     """Return (step, attempt, generation) for the name or URL of a base checkpoint, else None."""
     name = url.rpartition("/")[2]
-    return (
-        parse_folder_name(name.removeprefix(BASE_PREFIX)) if name.startswith(BASE_PREFIX) else None
-    )
+    if not name.startswith(BASE_PREFIX):
+        return None
+    return parse_folder_name(name.removeprefix(BASE_PREFIX))
 
 
 def age_key(step: int, attempt: int, generation: int) -> tuple[int, int, int]:

@@ -1,7 +1,7 @@
-"""The index with which each file of a checkpoint ends: the checksums of all blocks before it, then
-what the file holds.
+"""The index with which each file of a checkpoint ends. PURE.
 
-PURE. It comes last, so that the writer needs one pass. It is stored as an array of bytes, so that
+It has the checksums of all blocks before it, then what the file holds.
+It comes last, so that the writer needs one pass. It is stored as an array of bytes, so that
 the file stays valid safetensors.
 """
 
@@ -26,10 +26,10 @@ _ENTRY_BYTES = 2 * ALIGN
 
 @dataclass(frozen=True)
 class CheckpointFileIndex:
-    """``arrays``: (start, size) in bytes by path; tied arrays have the same.
+    """What one file of a checkpoint holds.
 
+    ``arrays``: (start, size) in bytes by path; tied arrays have the same.
     ``tree``: of the whole part, in its first file.
-
     ``files`` names other files with arrays of the same part.
     """
 
@@ -41,8 +41,9 @@ class CheckpointFileIndex:
 
 @dataclass(frozen=True)
 class FilePlan:
-    """A file is ``prefix``, the arrays of ``specs`` in this order, the checksums of these blocks,
-    and ``text``.
+    """What to write into one file of a checkpoint.
+
+    In order: ``prefix``, the arrays of ``specs``, the checksums of these blocks, and ``text``.
     """
 
     prefix: bytes
@@ -58,7 +59,7 @@ def plan_file(
 ) -> FilePlan:
     """Plan a file with the arrays ``specs``.
 
-    ``tied`` maps further paths to one that may be among them. See FileIndex for the rest.
+    ``tied`` maps further paths to one that may be among them. See also CheckpointFileIndex.
     """
     layout = plan_layout(specs)
     arrays = {
@@ -80,11 +81,8 @@ def plan_file(
     entries = json.loads(layout.prefix[8:]) | {
         INDEX: {"dtype": "U8", "shape": [size], "data_offsets": [start, start + size]}
     }
-    header = (
-        json.dumps(entries, separators=(",", ":"))
-        .encode()
-        .ljust(len(layout.prefix) + _ENTRY_BYTES - 8)
-    )
+    header_size = len(layout.prefix) + _ENTRY_BYTES - 8
+    header = json.dumps(entries, separators=(",", ":")).encode().ljust(header_size)
     return FilePlan(
         len(header).to_bytes(8, "little") + header,
         sorted(specs, key=lambda spec: arrays[spec.path]),
@@ -105,16 +103,12 @@ def parse_index(file: FileEntry, data: bytes) -> CheckpointFileIndex:
             zlib.decompressobj().decompress(data[checksums_size(end) :], LARGEST_MANIFEST)
         )
         arrays = {path: (start, size) for path, (start, size) in body["arrays"].items()}
-        if not all(
-            type(start) is type(size) is int and 0 <= start <= start + size <= end
-            for start, size in arrays.values()
-        ):
-            raise ValueError("an array is outside the file")
-        tree = (
-            None
-            if body["tree"] is None
-            else SavedTree(body["tree"]["skeleton"], list(body["tree"]["leaves"]))
-        )
+        for start, size in arrays.values():
+            if not (type(start) is type(size) is int and 0 <= start <= start + size <= end):
+                raise ValueError("an array is outside the file")
+        tree = None
+        if body["tree"] is not None:
+            tree = SavedTree(body["tree"]["skeleton"], list(body["tree"]["leaves"]))
         return CheckpointFileIndex(
             data[: checksums_size(end)], arrays, tree, [str(name) for name in body["files"]]
         )

@@ -21,8 +21,9 @@ MAX_PREFIX = 100_000_000
 
 @dataclass(frozen=True)
 class SafetensorsLayout:
-    """``prefix`` is the length word and JSON header.
+    """Where the arrays lie in a safetensors file.
 
+    ``prefix`` is the length word and JSON header.
     ``offsets`` (of each array) and ``size`` (of the file) are in bytes.
     """
 
@@ -87,9 +88,7 @@ def read_extents(read: Callable[[int, int], memoryview], size: int) -> dict[str,
 
 
 def partition_by_size(sizes: Mapping[str, int], parts: int) -> dict[str, int]:
-    """Assign each path to one of ``parts`` parts, balanced by bytes: largest first, each to the
-    smallest part.
-    """
+    """Balance the paths over ``parts`` parts by bytes: largest first, each to the smallest part."""
     loads = [(0, part) for part in range(parts)]
     owner = {}
     for path in sorted(sizes, key=lambda p: (-sizes[p], p)):
@@ -111,4 +110,4 @@ def specs_from_json(rows: Sequence[Sequence[Any]]) -> list[LeafSpec]:
 
 def _alignment(spec: LeafSpec) -> int:
     width = spec.size // max(1, math.prod(spec.shape)) or 1
-    return width & -width
+    return width & -width  # the largest power of two that divides it

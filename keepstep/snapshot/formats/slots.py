@@ -44,7 +44,7 @@ SLOTS = 3
 # OWN_ONLY: a finished copy without the shared part.
 EMPTY, WRITING, COMPLETE, INVALID, OWN_ONLY = range(5)
 
-# magic, version, the fields of Header, xxh3 of the header
+# magic, version, the fields of SlotHeader, xxh3 of the header
 _HEADER = struct.Struct("<8sIIIIIQQQQQQQQQ?Q")
 PACKED_HEADER = _HEADER.size
 AT_STATE = 12
@@ -83,8 +83,9 @@ class StoredSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class SlotHeader:
-    """``*_arrays`` and ``*_text`` are the sizes in bytes of the safetensors images and
-    descriptions.
+    """Says which snapshot a slot holds, and where its parts lie.
+
+    ``*_arrays`` and ``*_text`` are the sizes in bytes of the safetensors images and descriptions.
 
     ``sequence`` grows with each snapshot of the rank, across generations. ``valid`` means that the
     header matches its checksum, which covers everything except ``state`` and ``pinned``. ``large``:
@@ -177,9 +178,9 @@ class SlotSection:
 
     def matches_checksum(self, checksum: int) -> bool:
         """Verify every byte. ``checksum``: that of the description, from the header."""
-        return xxhash.xxh3_64_intdigest(self.text) == checksum and matches_checksums(
-            self.image, self.sums
-        )
+        if xxhash.xxh3_64_intdigest(self.text) != checksum:
+            return False
+        return matches_checksums(self.image, self.sums)
 
     def is_range_valid(self, start: int, size: int) -> bool:
         """Verify the blocks that a range of the image touches, each only once.
@@ -187,9 +188,9 @@ class SlotSection:
         Verify the description first.
         """
         for at in range(start - start % BLOCK, min(start + size, len(self.image)), BLOCK):
-            if at not in self._verified and not matches_checksums(
-                self.image[at : at + BLOCK], self.sums, at
-            ):
+            if at in self._verified:
+                continue
+            if not matches_checksums(self.image[at : at + BLOCK], self.sums, at):
                 return False
             self._verified.add(at)
         return True
@@ -246,6 +247,8 @@ class SlotSection:
 
 @dataclass(frozen=True)
 class SlotView:
+    """Both parts of a mapped slot."""
+
     shared: SlotSection
     own: SlotSection
 
@@ -265,11 +268,11 @@ def copy_path(shm: Path, rank: int, step: int) -> Path:
 
 def view_slot(header: SlotHeader, data: memoryview) -> SlotView:
     name = f"snapshot of rank {header.rank} at step {header.step}"
+    shared_image, shared_text = header.shared_sections()
+    own_image, own_text = header.own_sections()
     return SlotView(
-        *(
-            SlotSection(name, data[image], data[text])
-            for image, text in (header.shared_sections(), header.own_sections())
-        )
+        shared=SlotSection(name, data[shared_image], data[shared_text]),
+        own=SlotSection(name, data[own_image], data[own_text]),
     )
 
 
@@ -291,6 +294,7 @@ def parse_header(data: bytes) -> SlotHeader | None:
     magic, version, state, pinned, *fields = _HEADER.unpack_from(data)
     if magic != MAGIC or version != VERSION:
         return None
+    # The stored checksum becomes the last field, ``valid``.
     fields[-1] = fields[-1] == _header_checksum(data[: _HEADER.size])
     return SlotHeader(state, bool(pinned), *fields)
 
@@ -306,26 +310,26 @@ def list_snapshots(
 
     ``verify``: whether to check every byte, of all or of a given one.
     """
-    found = []
+    snapshots = []
     for rank, slot, path, header in iter_headers(shm, ranks):
-        if header.state == COMPLETE:
-            verified = not header.valid or (verify(header) if callable(verify) else verify)
-            shared, own = _verify_sections(path, header) if verified else (None, None)
-            problem = "; ".join(dict.fromkeys(p for p in (shared, own) if p)) or None
-            valid = (shared is None, own is None)
-            found.append(
-                StoredSnapshot(
-                    rank,
-                    header.step,
-                    header.generation,
-                    slot,
-                    header.pinned,
-                    *valid,
-                    problem,
-                    verified,
-                )
-            )
-    return found
+        if header.state != COMPLETE:
+            continue
+        verified = not header.valid or (verify(header) if callable(verify) else verify)
+        shared_problem, own_problem = _verify_sections(path, header) if verified else (None, None)
+        problems = dict.fromkeys(problem for problem in (shared_problem, own_problem) if problem)
+        snapshot = StoredSnapshot(
+            rank,
+            header.step,
+            header.generation,
+            slot,
+            header.pinned,
+            shared_valid=shared_problem is None,
+            own_valid=own_problem is None,
+            problem="; ".join(problems) or None,
+            verified=verified,
+        )
+        snapshots.append(snapshot)
+    return snapshots
 
 
 def discard_newer(shm: Path, ranks: Sequence[int], step: int) -> None:
@@ -409,13 +413,11 @@ def iter_headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Pa
         for slot in range(SLOTS):
             path = slot_path(shm, rank, slot)
             header = read_header(path)
-            if header is not None:
-                yield (
-                    rank,
-                    slot,
-                    path,
-                    header if header.rank == rank else replace(header, valid=False),
-                )
+            if header is None:
+                continue
+            if header.rank != rank:
+                header = replace(header, valid=False)
+            yield rank, slot, path, header
 
 
 def _verify_sections(path: Path, header: SlotHeader) -> tuple[str | None, str | None]:
@@ -424,27 +426,20 @@ def _verify_sections(path: Path, header: SlotHeader) -> tuple[str | None, str | 
     Return the problems of (the shared part, the own part), or None for each.
     """
     if not header.valid:
-        return (
-            f"{path.name}: the header has a wrong checksum or rank, so the file was changed",
-        ) * 2
+        problem = f"{path.name}: the header has a wrong checksum or rank, so the file was changed"
+        return problem, problem
+    problems: dict[SectionKind, str] = {}
     try:
         with map_slot(path, header) as data:
-            valid = [
-                view_slot(header, data).part(part).matches_checksum(header.checksum(part))
-                for part in SectionKind
-            ]
+            for part in SectionKind:
+                if not view_slot(header, data).part(part).matches_checksum(header.checksum(part)):
+                    problems[part] = (
+                        f"{path.name}: wrong checksum in the {part} part of step {header.step}, "
+                        "so its bytes were changed"
+                    )
     except StateError as error:
-        return (str(error),) * 2
-    shared, own = (
-        None
-        if good
-        else (
-            f"{path.name}: wrong checksum in the {part} part of step {header.step}, "
-            "so its bytes were changed"
-        )
-        for part, good in zip(SectionKind, valid, strict=True)
-    )
-    return shared, own
+        return str(error), str(error)
+    return problems.get(SectionKind.SHARED), problems.get(SectionKind.OWN)
 
 
 def _header_checksum(packed: bytes) -> int:
