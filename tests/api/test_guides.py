@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -48,6 +49,24 @@ def test_every_page_is_in_the_index_and_the_navigation() -> None:
     pages = {str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").glob("*/*.md")}
     for listing in ("docs/README.md", "zensical.toml"):
         assert pages <= set(re.findall(r"[\w-]+/[\w-]+\.md", (ROOT / listing).read_text().replace("docs/", ""))), listing
+
+
+@pytest.mark.parametrize("page", ["architecture.md", "contributing.md"])
+def test_the_paths_in_the_pages_for_maintainers_exist(page: str) -> None:
+    """A page may shorten a path to its end, such as ``diagnosis/verdict.py``."""
+    folders = (".github", "api", "benchmarks", "deploy", "docs", "keepstep", "migrations", "orchestrator", "tests", "workers")
+    files = [path.name for path in ROOT.iterdir()]
+    for folder in folders:
+        for parent, _, names in os.walk(ROOT / folder):
+            if "__pycache__" not in parent:  # it outlives a folder that has moved
+                relative = Path(parent).relative_to(ROOT)
+                files.extend(f"{relative}/{name}" for name in names)
+    listing = "".join(f"/{file}\n" for file in files)
+
+    cited = set(re.findall(r"`([\w./-]+(?:/|\.(?:py|toml|md|html|yml)))`", (ROOT / "docs" / page).read_text()))
+    assert cited
+    missing = {path for path in cited - {"build/"} if f"/{path}" not in listing}
+    assert missing == set()
 
 
 def test_the_first_page_stays_short() -> None:
