@@ -2,6 +2,9 @@
 
 A backup is one SQLite file, whichever database it comes from. Both work on a temporary file, so an
 interruption leaves nothing half-made in place.
+
+SQLite's format needs no ``pg_dump`` of the right version. A backup keeps the schema of its source,
+so the old release can restore it after a failed upgrade.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ uvicorn only closes connections that are idle after a response. It sets no limit
 send no request, send it byte by byte, or read nothing. Invariants: the server never waits for a
 client without a time limit; only idle connections and those without a token are closed to make
 room; file descriptors always remain for the server's own work.
+
+There is no limit per address, because behind a proxy all clients have the same one.
 """
 
 from __future__ import annotations

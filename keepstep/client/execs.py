@@ -1,4 +1,7 @@
-"""The client's side of a command that runs beside a rank."""
+"""The client's side of a command that runs beside a rank.
+
+It polls over plain HTTP, so the client needs no WebSocket library, and proxies need no setting.
+"""
 
 from __future__ import annotations
 

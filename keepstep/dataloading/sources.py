@@ -1,5 +1,7 @@
 """Gives each source of data among the parts a ``BatchTracker``: ``Batches``, torchdata's
 StatefulDataLoader, and accelerate's loaders.
+
+We never test whether a stream repeats its order: a second pass could take samples from a queue.
 """
 
 from __future__ import annotations

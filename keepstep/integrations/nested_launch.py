@@ -2,6 +2,8 @@
 
 Each rank runs the whole command. As under the real tool, a node's processes start after the lines
 before it, all get the same arguments, and the lines after it wait for all of them.
+
+One shell per node would not do: we cannot know beforehand whether a script has such a tool.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ for that rank's pages in advance. This costs tens of MB of private memory, not a
 
 It waits for the rank's first step. Before that, it would slow down the rank's start, and miss many
 of its pages.
+
+It runs no tensor operation, after which libraries refuse new thread counts. It holds no pages for
+the state: that saved little time, and MADV_FREE would make used memory look available.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 ``workers.policy.recovery.storage_wait`` decides what follows. Probes run at starts, stops and
 failures, never while all ranks train. One that fails repeats itself until it passes.
+
+A restart probes only by reading, because a write with fsync would slow down each recovery.
 """
 
 from __future__ import annotations

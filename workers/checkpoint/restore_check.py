@@ -2,6 +2,8 @@
 that it was made from.
 
 The files stream by, so this needs one block of memory, however large they are.
+
+We don't run the user's script for this, because it would write its files and logs twice.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ starts as if nodes shared a disk.
   so.
 - The mirror's own state lies beside the folders, under a lock. So it survives an agent, and agents
   on one machine share it.
+
+Leaving marked files out would give ranks different files, and lose each log that was still open.
 """
 
 from __future__ import annotations

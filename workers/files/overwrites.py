@@ -6,6 +6,9 @@ Nothing leaves ``kept/``, so later restarts cannot push out a good copy.
 
 The folders are the only state. A generation takes over by renaming the folder, so an agent that has
 been replaced finds nothing to remove.
+
+A hook in the rank would miss ``torch.save``, HDF5 and shells, which write past Python. A hard link
+instead of a copy would share each write in place.
 """
 
 from __future__ import annotations

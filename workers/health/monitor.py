@@ -1,6 +1,8 @@
 """The monitor of one node.
 
 The server runs it as a Ray actor and calls ``poll`` every few seconds. It needs no Ray itself.
+
+It keeps the normal CPU priority. On busy cores, a starved monitor would report probes that hang.
 """
 
 from __future__ import annotations

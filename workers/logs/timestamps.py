@@ -3,6 +3,8 @@
 It has one record per write, in the order of their offsets. A byte belongs to the last record that
 starts at or before it. If that record ends before the byte, or the file is missing, the byte has no
 time.
+
+With times inside the log, output could pass for a time, and a progress bar would keep its first.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """PURE: how often agents report while nothing changes.
 
 They report every change that matters at once.
+
+Large jobs send fewer heartbeats, not smaller ones: Ray's work per call outweighs the content.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ job's first start.
 
 All nodes may share the working directory, but each has its own cache, at any path. LINKS has the
 same path on all of them.
+
+We copy buckets, because their mounts need FUSE and lack POSIX calls. We don't compare contents,
+because hashing a corpus at each start would leave the GPUs idle.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Chooses the versions of a job's packages, once per job.
 
 The first lock in the job's folder counts for all nodes and attempts.
+
+Installed frameworks are constraints. As mere preferences, they would let the newest torchvision
+bring its own torch.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ It blocks, so give each rank a thread.
   its checksum.
 - A new file becomes usable only after its last byte. A repair writes only damaged bytes, so other
   nodes may read the file meanwhile.
+
+We write to the file instead of mapping it, which saves page faults and zeroed pages.
 """
 
 from __future__ import annotations

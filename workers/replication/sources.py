@@ -2,6 +2,8 @@
 
 They block, and verify nothing: the reader does that, on the way. A part's bytes are its image, then
 its description. A range counts in these bytes, so it means the same in every source.
+
+Storage is not a source, because a checkpoint has another layout than a slot.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@ training and without other callbacks.
 
 So Keras creates the same iterators as before, in any version. With a seed, their number decides how
 tf.data shuffles.
+
+A checkpoint of the iterator would hold the whole shuffle buffer, and fails for generators. We set
+no global seed, because Keras 3 would then shuffle arrays the same way in each epoch.
 """
 
 from __future__ import annotations

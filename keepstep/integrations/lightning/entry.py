@@ -1,6 +1,9 @@
 """Adds KeepStep's callback to each call of Lightning's ``Trainer.fit`` in a job.
 
 The hook runs in the middle of Lightning's import, so the callback loads only when training begins.
+
+Lightning's entry point for callbacks would load KeepStep in every Lightning program on the machine,
+and cannot see whether the script already has the callback.
 """
 
 from __future__ import annotations

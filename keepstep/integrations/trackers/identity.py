@@ -2,6 +2,9 @@
 
 Nothing is stored. Order alone is not enough, because scripts skip finished work. So a run is known
 by its job, rank, command and name. Order only decides between equal ones.
+
+Variables cannot replace our wrappers. WANDB_RUN_ID would merge all runs of a script. MLFLOW_RUN_ID
+needs a run that exists, and Lightning ignores it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Importing it loads no framework. Its last snapshot stays. A restart resumes from that, until the
 trainer has written a checkpoint of its own.
+
+A file records the step-down for later starts. Otherwise a restart could give the training another
+training's state, or a snapshot that is older than its own checkpoint.
 """
 
 from __future__ import annotations

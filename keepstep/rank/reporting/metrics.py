@@ -3,6 +3,8 @@ does not see every step.
 
 A value on an accelerator arrives later than its step. Steps are published in order, each under its
 own number and time.
+
+The training thread publishes them. Another thread's queries would break a CUDA graph's capture.
 """
 
 from __future__ import annotations

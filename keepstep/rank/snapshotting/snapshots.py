@@ -1,6 +1,9 @@
 """Decides when a stage takes a snapshot, and takes it.
 
 Little memory costs snapshots. Too little for one ends the rank.
+
+Each snapshot walks the state again. A cached list of tensors would miss hooks of ``state_dict``,
+and keep memory alive that the script has freed.
 """
 
 from __future__ import annotations

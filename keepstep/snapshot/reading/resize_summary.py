@@ -3,6 +3,8 @@
 Old ranks have the same form if their trees are equal apart from where their shards lie, and from
 what may differ between ranks. One of them can then stand for all. ``elastic.adapt_local_state``
 decides the same for such a sample as for all ranks, and summaries locate the other shards.
+
+Computing the shards from a mesh instead would not fit JAX or uneven layouts.
 """
 
 from __future__ import annotations

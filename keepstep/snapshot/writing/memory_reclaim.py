@@ -5,6 +5,8 @@
 
 Holders listen on abstract sockets, which other Unix users and containers can reach, and which leave
 nothing behind.
+
+A fixed budget for copies would not do: the server cannot know how much of /dev/shm a job will use.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Nothing is unpacked to disk. A tar.gz is rewritten as a zip, so that ``zip_check`` judges both, and
 nodes read only one format.
+
+We never strip a single top folder, because that would break ``python src/train.py``.
 """
 
 from __future__ import annotations

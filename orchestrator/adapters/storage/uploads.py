@@ -4,6 +4,8 @@ all parts are there.
 A part under its final name is whole and verified. All state is in storage, so any server can
 continue any upload. An empty file in ``senders/`` notes that a user has sent a part, because
 knowing a manifest does not prove having the data.
+
+Nodes join the parts. Object stores cannot append, so the server would write everything twice.
 """
 
 from __future__ import annotations

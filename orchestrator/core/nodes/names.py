@@ -1,4 +1,7 @@
-"""Names of nodes. They appear in routes, commands and file names. PURE."""
+"""Names of nodes. They appear in routes, commands and file names. PURE.
+
+The name alone identifies a machine: addresses change, and containers hide or copy the machine id.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Records are keyed by the node's name, because Ray gives a node a new id at each start. The workers
 of one machine share a record.
+
+A person's cordon and KeepStep's are separate. With only one, a fault would either overwrite the
+operator's reason or fail to drain the node.
 """
 
 from __future__ import annotations

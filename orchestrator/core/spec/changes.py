@@ -2,6 +2,9 @@
 
 Changes are new values by dotted field name. PURE. Invariant: a changed spec is validated like a new
 one, with the same error messages.
+
+A JSON merge patch would not do: its null always removes, but ``checkpoint.every_steps: null`` has a
+meaning.
 """
 
 from __future__ import annotations

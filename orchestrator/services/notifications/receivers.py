@@ -1,4 +1,7 @@
-"""What operators do with targets: add, list, change, test and remove them."""
+"""What operators do with targets: add, list, change, test and remove them.
+
+A target outlives the expiry of the token that added it, because alarms must not stop by themselves.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ wait while it compiles.
 Ranks use PyTorch's default cache on their own node. The agent copies it to the job's storage, and a
 new agent gets it from there. A user who chooses another folder leaves that cache empty, and then
 nothing is copied.
+
+Nodes cannot share one folder: PyTorch's temporary names and locks are made for one machine, and its
+linker writes in place.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 It reads the files of the kernel's amdgpu driver, in a child process, because they can hang. See
 "drm/amdgpu AMDgpu driver" in the kernel's documentation.
+
+We don't use ``amdsmi``: it must match the node's ROCm, which may exist only in a job's image.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@
     better nodes are ready -> ranks pause -> STOPPING ----^
 
 The active nodes change only while no rank can run on any of them, including the lost ones.
+
+Survivors don't wait forever: two jobs that each lost a node could wait for each other's nodes.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@
 No restart waits for a holder or counts on its copy, unless it is leaving. A holder with discarded
 steps is retired with them. A silent one leaves only if the job would otherwise go back to storage.
 The server writes the events about holders that come and go.
+
+A holder is not a neighbor for link probes, or a node without ranks could restart the job.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ between them.
 fully_shard waits around each module. We time the functions in which it does, so its copies into and
 out of the collectives' buffers count too. Under FullyShardedDataParallel, we time each wait for a
 collective on CPUs, and for another stream on GPUs.
+
+DDP's own counters sample few steps, and miss the broadcast of buffers. A communication hook would
+change how gradients are summed, and a model can have only one.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ schedule and counters.
 Each update copies the master weights over the module's, so the module alone would lose all
 training. Each rank saves its flat partitions as they are, without a collective. They fit only the
 same number of ranks.
+
+The module's weights are saved too, not derived, because scripts may clamp them after an update.
 """
 
 from __future__ import annotations

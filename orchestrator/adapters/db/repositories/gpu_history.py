@@ -1,4 +1,7 @@
-"""GPU use over time, of nodes and of jobs. ``gpu_use.history_slot`` bounds the rows of each."""
+"""GPU use over time, of nodes and of jobs. ``gpu_use.history_slot`` bounds the rows of each.
+
+A job's metric history cannot hold this: it is ordered by step, and a GPU also idles without steps.
+"""
 
 from __future__ import annotations
 

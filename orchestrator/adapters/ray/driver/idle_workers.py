@@ -7,6 +7,8 @@ slowly.
 
 A check wakes every worker of every node. So we check often only after something has happened that
 may take a worker.
+
+A pool of actors would not work: Ray fixes an actor's name and resources at its creation.
 """
 
 from __future__ import annotations
