@@ -310,7 +310,7 @@ async def _at_once(call: Callable[..., T], *args: Any, limit_s: float | None = N
 async def _training(nodes: int, machine: Machine) -> AsyncIterator[Job]:
     with tempfile.TemporaryDirectory() as storage:
         job = Job(nodes, storage, machine)
-        instead_of_ray = {"make_agent": lambda spec, place, secrets: job.agents[place.index], "reserved": lambda key: []}
+        instead_of_ray = {"make_agent": lambda spec, place, secrets: job.agents[place.index], "list_reserved_nodes": lambda key: []}
         with (
             patch.multiple(agents, **instead_of_ray),
             patch.object(actor, "copy_parent_settings"),

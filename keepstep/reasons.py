@@ -1,6 +1,6 @@
 """Reasons for the state of a job, the end of an attempt, and events. PURE.
 
-Invariant: these values are public API, and the reference shows their comments to users.
+Invariant: these values are public API, and the reference shows their docstrings to users.
 """
 
 from __future__ import annotations

@@ -279,7 +279,8 @@ class NodeStore(Protocol):
     def save(self, plan: NodePlan, fence: int | None) -> None:
         """Save all of a plan or nothing.
 
-        ``fence``: None for a person's request. Raises Conflict if a record has changed, LeaseLost.
+        ``fence``: None for a person's request. Raises VersionConflictError if a record has changed,
+        LeaseLost.
         """
         ...
 
@@ -304,7 +305,7 @@ class JobStore(Protocol):
     """What the control loop needs of the database.
 
     Every method is one transaction. Raises Unavailable if the database does not respond,
-    Unreadable if a requested record is damaged. Lists skip such records.
+    UnreadableRecordError if a requested record is damaged. Lists skip such records.
     """
 
     @property
@@ -319,7 +320,7 @@ class JobStore(Protocol):
     def save_step(self, step: JobUpdate, fence: int) -> Job:
         """Save one decision with all its records, and return the job with its new version.
 
-        Raises Conflict, LeaseLost.
+        Raises VersionConflictError, LeaseLost.
         """
         ...
 

@@ -1,8 +1,8 @@
 """Takes the jobs' files along when ``keepstep up`` leaves the default storage for a shared one.
 
-The marker (see ``adapters.storage.home``) moves last. Until then the old storage is the valid one,
-and a crash only repeats the copy. Afterward, the old one keeps all other files, but no server
-continues jobs from these outdated copies.
+The marker (see ``adapters.storage.location_check``) moves last. Until then the old storage is the
+valid one, and a crash only repeats the copy. Afterward, the old one keeps all other files, but no
+server continues jobs from these outdated copies.
 """
 
 from __future__ import annotations

@@ -166,7 +166,7 @@ class DemoResult:
 
 
 def require_equal(interrupted: DemoResult, uninterrupted: DemoResult) -> None:
-    """Raise DemoFailed unless the first run recovered from the kill, the second had no failure, and
+    """Raise DemoError unless the first run recovered from the kill, the second had no failure, and
     their weights are equal.
     """
     if not any(i["recovery_seconds"] is not None for i in interrupted.incidents):

@@ -70,7 +70,7 @@ def time_limit(seconds: int) -> Iterator[None]:
 def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
     """Run `keepstep up` with ``options`` on a free port, and `keepstep down` at the end.
 
-    Raises NotStarted, NotStopped.
+    Raises ServerStartError, ServerStopError.
     """
     for name in SERVER_SETTINGS:  # they may belong to a real server, which we must not touch
         os.environ.pop(f"KEEPSTEP_{name}", None)

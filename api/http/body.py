@@ -59,7 +59,7 @@ def json_body(model: type[Model], required: bool = True) -> Callable[[Request], 
 
 
 async def parse_json(model: type[Model], body: bytes | bytearray) -> Model:
-    """Validate a body without blocking other requests. Raises ApiProblem 422."""
+    """Validate a body without blocking other requests. Raises HttpError 422."""
     return (
         validate_body(model, body)
         if len(body) < LARGE
@@ -105,7 +105,7 @@ def request_body(model: type[BaseModel], required: bool = True) -> dict[str, Any
 
 
 async def stream_body(request: Request) -> AsyncIterator[bytes]:
-    """Yield the body as it arrives. Raises ApiProblem 408 if the client stalls."""
+    """Yield the body as it arrives. Raises HttpError 408 if the client stalls."""
     chunks = aiter(request.stream())
     waited_s = 0.0
     came = 0
@@ -131,7 +131,7 @@ async def stream_body(request: Request) -> AsyncIterator[bytes]:
 
 
 async def read_body(request: Request) -> bytearray:
-    """Return the whole body. Raises ApiProblem if it is too large or stalls."""
+    """Return the whole body. Raises HttpError if it is too large or stalls."""
     body = bytearray()
     async for chunk in stream_body(request):
         reserve_memory(request, len(chunk))
@@ -166,7 +166,7 @@ class _WholeFormParser(MultiPartParser):
 async def read_form(request: Request, max_files: int) -> FormData:
     """Read a multipart form.
 
-    Large files go to disk, without a name. Raises ApiProblem if it is too large, malformed or
+    Large files go to disk, without a name. Raises HttpError if it is too large, malformed or
     stalls.
     """
     _, options = parse_options_header(request.headers["content-type"])

@@ -27,7 +27,7 @@ def paginate(
 ) -> tuple[Sequence[Item], str | None]:
     """Return a page of a list in memory, and the next cursor, which is an index.
 
-    Raises ApiProblem 422 for an invalid cursor.
+    Raises HttpError 422 for an invalid cursor.
     """
     if cursor is not None and not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
         raise validation_error(

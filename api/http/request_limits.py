@@ -39,7 +39,7 @@ class ConnectionLimiter:
     def admit(self, principal: Principal, limit: int) -> Iterator[None]:
         """Count a connection until the block ends.
 
-        Raises ApiProblem 429, or Unavailable if the server is nearly full.
+        Raises HttpError 429, or Unavailable if the server is nearly full.
         """
         if principal.is_admin:
             yield

@@ -99,7 +99,7 @@ class JoinGate:
             self._pin = read_pin(settings.tls_certificate)
 
     def require_open(self, scheme: str = "https") -> None:
-        """Raise Refused unless machines can join."""
+        """Raise RefusedError unless machines can join."""
         if self._settings.cluster_host is None:
             raise RefusedError(
                 "cannot_join", EXTERNAL if self._settings.ray_address else ON_LOOPBACK
@@ -108,7 +108,7 @@ class JoinGate:
             raise RefusedError("cannot_join", WITHOUT_TLS)
 
     def invite(self, lifetime_s: float = LIFETIME_S, issuer: str = "") -> Invitation:
-        """``issuer``: see JoinToken. Raises Refused."""
+        """``issuer``: see JoinToken. Raises RefusedError."""
         self.require_open()
         token = JoinToken(self._pin, int(self._control.clock.now() + lifetime_s), issuer).sign(
             self._server_token
@@ -116,7 +116,7 @@ class JoinGate:
         return make_invitation(self._url, token, self._as_service)
 
     async def find_issuer(self, text: str) -> Principal:
-        """Return the admin who has created a join token. Raises InvalidToken, Unavailable."""
+        """Return the admin who has created a join token. Raises JoinTokenError, Unavailable."""
         token = parse_token(text)
         if token is None or not token.is_signed_by(self._server_token) or token.pin != self._pin:
             raise JoinTokenError("the join token is wrong")
@@ -194,7 +194,10 @@ class JoinGate:
 
 
 def get_join_gate(request: Request) -> JoinGate:
-    """Return the gate of the server that answers ``request``. Raises Refused if it has none."""
+    """Return the gate of the server that answers ``request``.
+
+    Raises RefusedError if it has none.
+    """
     if request.app.state.join_gate is None:
         raise RefusedError("cannot_join", ON_LOOPBACK)
     return cast(JoinGate, request.app.state.join_gate)

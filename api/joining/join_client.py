@@ -93,7 +93,7 @@ def _check_machine(
 def _find_own_address(head: str, chosen: str | None) -> str:
     """Return the address from which this machine reaches the head.
 
-    That sends no packet. Raises Problem.
+    That sends no packet. Raises AdmissionError.
     """
     host, port = split_address(head)
     try:

@@ -23,7 +23,7 @@ FILE = "keepstep.file"  # key in the scope of a request
 async def read_form_fields(request: Request) -> dict[str, str]:
     """Return the fields of a URL-encoded form.
 
-    Raises ApiProblem if it is too large, malformed or stalls.
+    Raises HttpError if it is too large, malformed or stalls.
     """
     data = await body.read_body(request)
     try:
@@ -80,7 +80,7 @@ def get_uploaded_file(request: Request) -> IO[bytes] | None:
 def validate_form(model: type[body.Model], fields: Mapping[str, str]) -> body.Model:
     """Convert the text of a form to ``model``.
 
-    Empty fields get their defaults. Raises InvalidSpec.
+    Empty fields get their defaults. Raises InvalidSpecError.
     """
     try:
         return model.model_validate(
@@ -93,7 +93,7 @@ def validate_form(model: type[body.Model], fields: Mapping[str, str]) -> body.Mo
 async def read_checked_form(request: Request) -> dict[str, str]:
     """Return the fields of the form without ``csrf``.
 
-    Raises ApiProblem 403 if that value belongs to another session.
+    Raises HttpError 403 if that value belongs to another session.
     """
     if request.method == "GET":
         return {}

@@ -78,7 +78,7 @@ def describe_body() -> dict[str, Any]:
 async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
     """Yield the validated submission, as a dependency.
 
-    Raises ApiProblem, BadBundle, Unavailable.
+    Raises HttpError, BadBundleError, Unavailable.
     """
     if body.media_type(request) != body.MULTIPART:
         yield JobSubmission(await _read_spec(request))
@@ -109,7 +109,7 @@ async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
 async def stage_code(upload: IO[bytes]) -> AsyncIterator[StagedBundle]:
     """Check a zip or tar.gz, and keep it as a bundle until the block ends.
 
-    Raises BadBundle, Unavailable.
+    Raises BadBundleError, Unavailable.
     """
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
         yield await threads.UPLOADS.within(STORE_S, partial(stage_bundle, upload, file))
@@ -118,7 +118,7 @@ async def stage_code(upload: IO[bytes]) -> AsyncIterator[StagedBundle]:
 async def store_code(here: UseCases, code: StagedBundle) -> None:
     """Store the bundle, and let its sender use it.
 
-    Raises Refused ``storage_limit``, Unavailable.
+    Raises RefusedError ``storage_limit``, Unavailable.
     """
 
     def store() -> None:
@@ -130,7 +130,7 @@ async def store_code(here: UseCases, code: StagedBundle) -> None:
 
 
 def validate_spec(fields: dict[str, Any]) -> JobSpec:
-    """Validate a parsed job file like a JSON body. Raises ApiProblem."""
+    """Validate a parsed job file like a JSON body. Raises HttpError."""
     data = bytearray()
     # Piece by piece, because YAML aliases can repeat a long text very often.
     for piece in json.JSONEncoder().iterencode(fields):

@@ -99,7 +99,7 @@ class OidcProvider:
     async def email(self, request: Request) -> str:
         """Return the verified address of the user whom the provider has sent back.
 
-        Raises NotSignedIn.
+        Raises SignInError.
         """
         # authlib reports an error before it checks the state, so any link could put its text on our
         # page.

@@ -220,7 +220,7 @@ def encode_message(message: ProtocolMessage) -> bytes:
 def decode_message(data: bytes, expected: type[M]) -> M:
     """Return the message, which must be an ``expected``.
 
-    Raises VersionMismatch, and ValueError for other data.
+    Raises ProtocolVersionError, and ValueError for other data.
     """
     kind, fields = _parse_message(data, expected)
     return kind(**fields)

@@ -44,7 +44,9 @@ class DeliveryError(Exception):
 
 
 def check_url(url: str) -> None:
-    """Raises NotSent if a target must not have this URL, or no notification could ever reach it."""
+    """Raises DeliveryError if a target must not have this URL, or no notification could ever reach
+    it.
+    """
     problem = url_problem(url)
     if problem is not None:
         raise DeliveryError(problem)
@@ -62,8 +64,8 @@ def check_url(url: str) -> None:
 def send_notification(notification: Notification, url: str, secret: str | None = None) -> None:
     """Send a notification.
 
-    ``secret`` signs it for a webhook. Raises NotSent. A receiver that answers slowly enough can
-    block this forever.
+    ``secret`` signs it for a webhook. Raises DeliveryError. A receiver that answers slowly enough
+    can block this forever.
     """
     _keep_urls_out_of_logs()
     try:
@@ -117,7 +119,7 @@ def _post(notification: Notification, url: str, secret: str | None) -> None:
 
 
 def _apprise(url: str) -> Any:
-    """Return an Apprise object with this one service. Raises NotSent."""
+    """Return an Apprise object with this one service. Raises DeliveryError."""
     try:
         import apprise
     except ImportError:

@@ -90,7 +90,7 @@ class NodePass:
     def run(self, world: ClusterView, fence: int) -> ClusterView:
         """Apply the node rules, and return ``world`` with their result.
 
-        Raises Conflict, LeaseLost, Unavailable.
+        Raises VersionConflictError, LeaseLost, Unavailable.
         """
         if world.nodes is None:
             return world

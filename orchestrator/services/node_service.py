@@ -76,7 +76,7 @@ class NodeService(ScopedService):
         return [_of_worker(view, worker) for view in views for worker in view.record.workers]
 
     def node(self, ref: str) -> NodeView:
-        """Raises NotFound ``node_not_found``."""
+        """Raises NotFoundError ``node_not_found``."""
         return self._view(self._listed(), ref)
 
     def stored(self) -> list[NodeView]:
@@ -176,7 +176,10 @@ class NodeService(ScopedService):
             self._wake.set()
 
     def _change(self, ref: str, verb: Callable[[NodeChange, bool], None]) -> NodeView:
-        """Apply a verb, which also learns whether jobs hold the node. Raises NotFound, Refused."""
+        """Apply a verb, which also learns whether jobs hold the node.
+
+        Raises NotFoundError, RefusedError.
+        """
         listed = self._listed()
         for _ in range(_TRIES):
             stored = self._store.records()

@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 STARTUP_POLL_S = 0.02  # how often we read status pages while ranks start
 TRAINING_POLL_S = 0.1  # while they train; the launcher reports their end
 FOLDER_POLL_S = 0.25
-STRANGER_POLL_S = 2.0  # the kernel's table of sockets takes milliseconds to read
+PORT_POLL_S = 2.0  # the kernel's table of sockets takes milliseconds to read
 
 
 class AgentSupervisor:
@@ -139,7 +139,7 @@ class AgentSupervisor:
         These open their ports themselves, so no gate can stand before them.
         """
         while not self._context.is_closed:
-            await asyncio.sleep(STRANGER_POLL_S)
+            await asyncio.sleep(PORT_POLL_S)
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(
                     report_untrusted_peers_at, self._context.shm, self._ranks.ports()

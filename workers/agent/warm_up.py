@@ -16,7 +16,7 @@ import psutil
 
 from keepstep.accelerators.vendors import NVIDIA, detect_vendor
 from keepstep.common.validation.secret_masking import SecretMask
-from keepstep.launcher.warm.rules import ROOMY_MEMORY_PERCENT
+from keepstep.launcher.warm.rules import AMPLE_MEMORY_PERCENT
 from keepstep.system.free_memory import cgroup_percent
 from workers.agent.isolation import isolate_process
 from workers.agent.node_context import NodeContext
@@ -64,8 +64,8 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     from ray.util import get_node_ip_address
 
     check_schema(spec)
-    if max(psutil.virtual_memory().percent, cgroup_percent()) >= ROOMY_MEMORY_PERCENT:
-        raise CannotPrepare(f"over {ROOMY_MEMORY_PERCENT} % of its memory is in use")
+    if max(psutil.virtual_memory().percent, cgroup_percent()) >= AMPLE_MEMORY_PERCENT:
+        raise CannotPrepare(f"over {AMPLE_MEMORY_PERCENT} % of its memory is in use")
     copy_parent_settings()
     sweep_at_exit(spec.key)
     if spec.unix_user and spec.unix_user.gets_folder:

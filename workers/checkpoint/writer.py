@@ -238,7 +238,7 @@ def commit_checkpoint(
 
     Times are Unix seconds. ``wanted`` is called last, because storage may be slow. Raises
     StateError if the shares are incomplete, Fenced if a later generation owns the folder,
-    Abandoned, OSError.
+    WriteAbandonedError, OSError.
     """
     root = open_folder(storage_url).child(FOLDER)
     folder = root.child(folder_name(step, attempt, generation, is_base))

@@ -21,7 +21,7 @@ WRITE_S = 10.0
 
 
 class ShutdownWatch:
-    """Reads the nodes' shutdown notifications, and confirms the end of the group.
+    """Reads the nodes' shutdown notices, and confirms the end of the group.
 
     ``found``: by node id. Its methods only log errors, so call them again.
     """

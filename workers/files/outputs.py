@@ -60,7 +60,7 @@ class OutputListing:
 def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallback) -> list[str]:
     """Copy all outputs to storage, and return the paths left out.
 
-    Raises BadOutput, Fenced, StorageFull, and the errors of storage.
+    Raises BadOutputError, Fenced, StorageFull, and the errors of storage.
     """
     found = list_outputs(spec, home)
     for name, output in found.items():
@@ -91,7 +91,7 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallba
 
 
 def list_outputs(spec: GroupSpec, home: Path) -> dict[str, OutputListing]:
-    """Return what this node has of each output. Raises BadOutput, OSError."""
+    """Return what this node has of each output. Raises BadOutputError, OSError."""
     return {name: _list_output(ScriptFiles(home), name, top) for name, top in spec.outputs.items()}
 
 

@@ -1,8 +1,8 @@
 """Checks whether this machine can be a node.
 
 `keepstep join` and `keepstep doctor` share them; ``storage_proof`` has the one for storage. Each
-check returns what it found, or raises Problem. None changes the machine, and none waits without a
-limit.
+check returns what it found, or raises AdmissionError. None changes the machine, and none waits
+without a limit.
 """
 
 from __future__ import annotations
@@ -205,7 +205,7 @@ def listen_on_test_ports(address: str) -> Iterator[list[int]]:
     """Listen at two ports, for ``check_ports`` on other machines: one as ranks choose it, and one
     as Ray and agents do.
 
-    Raises Problem.
+    Raises AdmissionError.
     """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:

@@ -52,7 +52,7 @@ class ProbeProcess:
     def result(self, wait_s: float) -> Any:
         """Return the result of the call.
 
-        Raises CallFailed, ChildProcessError, or TimeoutError, after which you may ask again.
+        Raises ChildCallError, ChildProcessError, or TimeoutError, after which you may ask again.
         """
         deadline = time.monotonic() + wait_s
         readable = select.poll()

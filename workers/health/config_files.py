@@ -44,7 +44,7 @@ class HealthFileError(ValueError):
 
 
 def load_config(override: Path | None = None) -> HealthConfig:
-    """Return the shipped rules with the operator's changes. Raises InvalidFile."""
+    """Return the shipped rules with the operator's changes. Raises HealthFileError."""
     path = override or SHIPPED_RULES
     try:
         content = apply_merge_patch(
@@ -109,7 +109,7 @@ def _suits(test: ValueTest, kind: type) -> bool:
 
 
 def load_recording(path: Path) -> Recording:
-    """Return the recorded device in a file. Raises InvalidFile."""
+    """Return the recorded device in a file. Raises HealthFileError."""
     try:
         info = path.stat()
         if info.st_size > RECORDING_BYTES:

@@ -87,7 +87,7 @@ def require_writable(url: str) -> None:
 def check_storage(url: str, ask_server: Callable[[str], str | None]) -> str:
     """Check on a node that it shares the server's storage.
 
-    ``ask_server``: see ``challenge_peer``. Raises Problem.
+    ``ask_server``: see ``challenge_peer``. Raises AdmissionError.
     """
     try:
         why = challenge_peer(url, ask_server)
@@ -122,7 +122,7 @@ def leave_pledge(url: str) -> Iterator[str]:
 def check_pledge(url: str, secret: str) -> str:
     """Check on the server that the sender of ``secret`` has written in the storage.
 
-    Raises Problem, StorageUnusable.
+    Raises AdmissionError, StorageUnusable.
     """
     if not _use(_is_file, url, _name_pledge(secret)):
         raise build_not_shared_error(url, OTHER_FILES)

@@ -224,7 +224,7 @@ class WarmLauncher:
         """Return a launcher that serves ``link``, as a fork of this base launcher or of one with
         the job's libraries.
 
-        Raises NotWarm, and then ``link`` is unused.
+        Raises WarmStartError, and then ``link`` is unused.
         """
         family_hash = _digest(project, self.runtime.key, *map(request.env.get, NO_GPUS))
         family = f"{self._framework}-{family_hash}-"
@@ -406,7 +406,7 @@ def warm_launcher_for(
 
 
 async def _await_fork(connection: socket.socket) -> LauncherForked:
-    """Wait for a warm launcher's answer. Raises NotWarm."""
+    """Wait for a warm launcher's answer. Raises WarmStartError."""
     data = await asyncio.get_running_loop().sock_recv(connection, MESSAGE_BYTES)
     try:
         answer = decode_untrusted(data, ProtocolMessage) if data else None

@@ -86,7 +86,7 @@ def encode_segment(metrics: Mapping[str, SeriesArray]) -> bytes:
 def decode_segment(read: Callable[[int], bytes], *, summary: bool) -> SegmentContents:
     """Return the summary or all points.
 
-    ``read`` returns the next bytes of the file. Raises Damaged.
+    ``read`` returns the next bytes of the file. Raises DamagedSegmentError.
     """
     try:
         index, data = json.loads(_block(read, _MAX_INDEX)), _block(read)

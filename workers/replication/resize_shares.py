@@ -1,7 +1,7 @@
 """After a resize, each node keeps a share of the old ranks' state, and new ranks read only the
 pieces that they need.
 
-    rank --Unix socket--> its agent's Relay --port--> the node that keeps the old rank
+    rank --Unix socket--> its agent's PieceRelay --port--> the node that keeps the old rank
 
 That node verifies the blocks of each piece before it sends it. The relay holds one piece at a time,
 and the summaries of all old ranks.

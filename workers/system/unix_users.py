@@ -126,7 +126,7 @@ def remove_as_user(uid: int, paths: Iterable[Path]) -> None:
 
 
 def find_user(name: str) -> pwd.struct_passwd:
-    """Return the account that an admin has chosen. Raises CannotSwitch."""
+    """Return the account that an admin has chosen. Raises UserSwitchError."""
     try:
         account = pwd.getpwnam(name)
     except KeyError:
@@ -141,7 +141,7 @@ def find_user(name: str) -> pwd.struct_passwd:
 def make_account(name: str, uid: int, home: Path) -> pwd.struct_passwd:
     """Return an account that the machine need not know.
 
-    Its group has the same number. Raises CannotSwitch if another has that number.
+    Its group has the same number. Raises UserSwitchError if another has that number.
     """
     for kind, find in (("user", pwd.getpwuid), ("group", grp.getgrgid)):
         try:
@@ -178,8 +178,8 @@ def device_groups(folder: Path = Path("/dev")) -> set[int]:
 
 
 def check_ray(name: str) -> None:
-    """Raise CannotSwitch unless this process may switch to a user, and that would keep a job out of
-    Ray.
+    """Raise UserSwitchError unless this process may switch to a user, and that would keep a job out
+    of Ray.
     """
     if os.geteuid() != 0:
         raise UserSwitchError(
@@ -219,7 +219,7 @@ def hand_over_folder(folder: Path, account: pwd.struct_passwd) -> None:
 def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> None:
     """Give up root in all threads.
 
-    Raises OSError, and CannotSwitch if the user can read Ray's token.
+    Raises OSError, and UserSwitchError if the user can read Ray's token.
     """
     global _suffix
     uid = account.pw_uid

@@ -134,7 +134,7 @@ def reset_breaker(request: Request, here: ServerContext, form: CheckedForm) -> R
 def _read_actor_and_reason(here: UseCases, form: CheckedForm) -> tuple[NodeService, str]:
     """Return the operations in the actor's name, and the reason.
 
-    Raises Refused if the fields break the limits of the REST API.
+    Raises RefusedError if the fields break the limits of the REST API.
     """
     try:
         asked = validate_form(

@@ -53,7 +53,7 @@ def format_spec(spec: JobSpec) -> str:
 def parse_spec(text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
     """Validate a spec as the REST API does.
 
-    ``bundle``, unless empty, replaces its code. Raises BadInput, InvalidSpec, ApiProblem. In a
+    ``bundle``, unless empty, replaces its code. Raises BadInput, InvalidSpecError, HttpError. In a
     retry of ``parent``, a null variable gets its old value. A null secret stays null, which keeps
     its old value too.
     """

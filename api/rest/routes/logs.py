@@ -198,7 +198,7 @@ async def find_lines(
     limit: int,
     wait_s: float,
 ) -> log_search.LogSearchResult:
-    """Search in the threads of the job's storage. Raises ApiProblem 404, Unavailable."""
+    """Search in the threads of the job's storage. Raises HttpError 404, Unavailable."""
     _check_exists(job, rank, generation)
     pool = threads.get_logs_pool(job.spec.checkpoint.storage)
     return await pool.within(

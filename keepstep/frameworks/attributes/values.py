@@ -169,7 +169,7 @@ class ValueSaver:
         self.files: set[str] = set()  # the values that may name a model file
 
     def save(self, value: Any, path: str, depth: int = 0, in_copy: bool = False) -> ValueNode:
-        """Return a node that shares only arrays with ``value``. Raises Unsaved."""
+        """Return a node that shares only arrays with ``value``. Raises UnsavableValueError."""
         kind = type(value)
         if kind in (str, PosixPath) and str(value).endswith(SUFFIXES):
             self.files.add(str(value))
@@ -211,7 +211,7 @@ class ValueSaver:
     def items(self, value: Any, path: str, depth: int = 0) -> ValueNode:
         """Return the contents of a container; for a dict, its keys and then its values.
 
-        Raises Unsaved.
+        Raises UnsavableValueError.
         """
         if isinstance(value, dict):
             return {

@@ -78,7 +78,7 @@ class ValueWatch:
         return False
 
     def save(self, saver: ValueSaver, path: str) -> Any:
-        """Return what ``load`` needs to change the value in place. Raises Unsaved."""
+        """Return what ``load`` needs to change the value in place. Raises UnsavableValueError."""
 
     def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
         """Change the value in place."""

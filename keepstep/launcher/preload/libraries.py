@@ -148,7 +148,7 @@ def preload_libraries(
 ) -> dict[str, str]:
     """Import the result of ``find_libraries``.
 
-    Return those that are left to the ranks, each with the reason. Raises UnsafeImport.
+    Return those that are left to the ranks, each with the reason. Raises UnsafeImportError.
 
     ``secrets``: names of the job's secrets. ``careful``: try each library in a fork first.
     """

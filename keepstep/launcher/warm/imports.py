@@ -115,7 +115,8 @@ class WarmImports:
     def add_libraries(self, env: Mapping[str, str], config: LauncherConfig, careful: bool) -> None:
         """Import a job's libraries.
 
-        This process has its folder and the variables ``env``. Raises Refused and UnsafeImport.
+        This process has its folder and the variables ``env``. Raises ForkRefusedError and
+        UnsafeImportError.
         """
         self._environment, self._began = dict(env), time.time_ns()
         changed = {name for name, _ in os.environ.items() ^ env.items()}
@@ -203,7 +204,10 @@ class WarmImports:
         )
 
     def accept_job(self, env: Mapping[str, str], config: LauncherConfig) -> None:
-        """In a fork, continue as if this job had done the imports. Raises Refused and OSError."""
+        """In a fork, continue as if this job had done the imports.
+
+        Raises ForkRefusedError and OSError.
+        """
         self.enter(env, config.cwd)
         if self.first_job is None or self.ready is None:
             reason = find_refusal_reason(env, self._environment, self.read)

@@ -226,7 +226,7 @@ def format_fingerprints(step: int, state: StateFingerprints) -> Iterator[str]:
 def parse_fingerprints(log: str, limit: int = MAX_FINGERPRINTS) -> dict[int, StateFingerprints]:
     """Return the states in the log of one rank and generation, by step.
 
-    Leave out steps whose lines are damaged or missing. Raises TooManyFingerprints if it has more
+    Leave out steps whose lines are damaged or missing. Raises FingerprintLimitError if it has more
     than ``limit`` of them, or of their lines.
     """
     if log.count(MARK) > limit:

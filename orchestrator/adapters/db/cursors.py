@@ -26,7 +26,7 @@ def encode_cursor(kind: str, key: CursorKey) -> str:
 def decode_cursor(kind: str, cursor: str, shape: tuple[type, ...]) -> CursorKey:
     """Return the key in ``cursor``.
 
-    Raises BadCursor unless ``encode_cursor`` made it for the list ``kind`` with a key of types
+    Raises BadCursorError unless ``encode_cursor`` made it for the list ``kind`` with a key of types
     ``shape``.
     """
     try:

@@ -33,7 +33,7 @@ def copy_database(source: Engine, target: Engine) -> int:
     """Copy one moment of ``source``, which may be in use, into ``target``: all or nothing.
 
     Return the number of rows. The copy has the schema of the source, even if that is an older one.
-    Raises WrongSchema, also if ``target`` has tables of KeepStep; Unavailable.
+    Raises SchemaMismatchError, also if ``target`` has tables of KeepStep; Unavailable.
     """
     with read_transaction(source) as reader, write_transaction(target) as writer:
         if reader.dialect.name == "postgresql":

@@ -60,7 +60,7 @@ def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -
 def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
     """Return the ``cls`` that is stored in ``columns``.
 
-    Raises Unreadable if they do not fit, unless a job's report is to blame.
+    Raises UnreadableRecordError if they do not fit, unless a job's report is to blame.
     """
     try:
         return _parse_row(cls, table, columns)
@@ -86,7 +86,10 @@ def _warn_once(job_id: str, column: str) -> None:
 
 
 def require_readable(cls: type, table: Table, records: Iterable[Any]) -> list[dict[str, Any]]:
-    """Return the rows of the ``records``. Raises Unreadable if one could not be read back whole."""
+    """Return the rows of the ``records``.
+
+    Raises UnreadableRecordError if one could not be read back whole.
+    """
     rows = [encode_row(table, record) for record in records]
     for columns in rows:
         _parse_row(cls, table, columns)

@@ -46,7 +46,8 @@ def list_pending_revisions(engine: Engine) -> list[str]:
 def upgrade_schema(engine: Engine) -> str | None:
     """Run the missing revisions.
 
-    Return the new revision, or None if there was nothing to do. Raises SchemaTooNew, Unavailable.
+    Return the new revision, or None if there was nothing to do. Raises SchemaTooNewError,
+    Unavailable.
     """
     head = _scripts().get_current_head()
     with write_transaction(engine) as connection:
@@ -60,7 +61,10 @@ def upgrade_schema(engine: Engine) -> str | None:
 
 
 def read_revision(connection: Connection) -> str:
-    """Return the revision of a database that has tables. Raises SchemaTooNew, SchemaTooOld."""
+    """Return the revision of a database that has tables.
+
+    Raises SchemaTooNewError, SchemaTooOldError.
+    """
     current = _known_revision(connection)
     if current is None:
         raise SchemaTooOldError(
@@ -72,7 +76,7 @@ def read_revision(connection: Connection) -> str:
 def create_schema(connection: Connection, wanted: str) -> None:
     """Create the tables of the revision ``wanted``.
 
-    Raises WrongSchema if the database already has some.
+    Raises SchemaMismatchError if the database already has some.
     """
     _lock(connection)
     if {"alembic_version", *METADATA.tables} & set(inspect(connection).get_table_names()):
@@ -92,7 +96,7 @@ def _lock(connection: Connection) -> None:
 def require_current(engine: Engine) -> None:
     """Check that this version can use the schema.
 
-    Raises SchemaTooNew, SchemaTooOld, Unavailable.
+    Raises SchemaTooNewError, SchemaTooOldError, Unavailable.
     """
     head = _scripts().get_current_head()
     with read_transaction(engine) as connection:
@@ -107,7 +111,7 @@ def require_current(engine: Engine) -> None:
 def require_columns(engine: Engine) -> None:
     """Check that no column or trigger is missing, which would otherwise show only at its first use.
 
-    Raises SchemaTooOld, Unavailable.
+    Raises SchemaTooOldError, Unavailable.
     """
     with read_transaction(engine) as connection:
         tables = inspect(connection).get_multi_columns(filter_names=list(METADATA.tables))
@@ -140,7 +144,7 @@ def _find_missing_triggers(connection: Connection) -> list[str]:
 
 
 def _known_revision(connection: Connection) -> str | None:
-    """Return the database's revision; None if it has no tables. Raises SchemaTooNew."""
+    """Return the database's revision; None if it has no tables. Raises SchemaTooNewError."""
     current = MigrationContext.configure(connection).get_current_revision()
     if current is not None and current not in {
         script.revision for script in _scripts().walk_revisions()

@@ -29,7 +29,7 @@ KEPT_COMMIT_EVENTS = 1000  # of a job; no other event repeats while all is well
 def guarded_update(connection: Connection, job: Job, names: Sequence[str]) -> Job:
     """Write the columns ``names`` if the job's version has not changed since it was read.
 
-    Raises Conflict if it has.
+    Raises VersionConflictError if it has.
     """
     if (
         connection.execute(build_guarded_update(tuple(names)), guarded_values(job, names)).rowcount

@@ -178,8 +178,8 @@ class SqlStore(JobQueries):
         """Insert the job and return (job, True).
 
         Return (existing job, False) if the key already made one or the same retry is still active.
-        ``by_path``: the references of its paths. Raises KeyReused, and like ``lock_sources`` and
-        ``enforce_user_limits``.
+        ``by_path``: the references of its paths. Raises KeyReusedError, and like ``lock_sources``
+        and ``enforce_user_limits``.
         """
         references = {*list_named_references(job.spec, job.origin), *by_path}
         with write_transaction(self._engine) as connection:
@@ -198,7 +198,7 @@ class SqlStore(JobQueries):
     def begin_delete(self, job_id: str, now: float) -> list[DependentJob]:
         """Mark the job as being deleted.
 
-        If other jobs still need its data, return them and change nothing. Raises Refused
+        If other jobs still need its data, return them and change nothing. Raises RefusedError
         ``checkpoint_pinned``, ``member_in_use``.
         """
         with write_transaction(self._engine) as connection:
@@ -221,7 +221,7 @@ class SqlStore(JobQueries):
     ) -> Job | None:
         """Return the job that an earlier request with this key made.
 
-        Else link a new key to ``job`` and return None. Raises KeyReused.
+        Else link a new key to ``job`` and return None. Raises KeyReusedError.
         """
         if key is None:
             return None
@@ -255,7 +255,7 @@ class SqlStore(JobQueries):
     ) -> Job:
         """Save the fields in ``_INTENT``, ``turn``, and perhaps spec and secrets.
 
-        Raises Conflict if ``job.version`` is outdated.
+        Raises VersionConflictError if ``job.version`` is outdated.
         """
         with write_transaction(self._engine) as connection:
             saved = guarded_update(
@@ -272,9 +272,9 @@ class SqlStore(JobQueries):
     def save_step(self, step: JobUpdate, fence: int) -> Job:
         """Save one decision and return the job with its new version.
 
-        ``fence`` belongs to the server that decided. Raises Conflict if the job has changed since
-        ``step.job.version``, LeaseLost if another server took over, and Unreadable if a record
-        could not be read back.
+        ``fence`` belongs to the server that decided. Raises VersionConflictError if the job has
+        changed since ``step.job.version``, LeaseLost if another server took over, and Unreadable if
+        a record could not be read back.
         """
         if not step.changed:
             return step.job
@@ -511,7 +511,10 @@ def _require_readable(step: JobUpdate) -> None:
 
 
 def _encode_attempt(step: JobUpdate) -> dict[str, Any]:
-    """Return the attempt's row, without ranks that are stored already. Raises Unreadable."""
+    """Return the attempt's row, without ranks that are stored already.
+
+    Raises UnreadableRecordError.
+    """
     if step.attempt is None:
         return {}
     return require_readable(

@@ -112,7 +112,9 @@ class ClusterOutage:
 
 
 class RayCluster:
-    """Implements the ports Groups, WarmUps and Nodes with the driver that is connected now."""
+    """Implements the ports Groups, WarmUpBackend and Nodes with the driver that is
+    connected now.
+    """
 
     def __init__(
         self,

@@ -77,7 +77,7 @@ class BundleStore:
     def put(self, sha: str, file: Path) -> None:
         """Check a bundle and store it, or renew it if it exists.
 
-        Raises BadBundle, BundleTooLarge, OSError.
+        Raises BadBundleError, BundleTooLargeError, OSError.
         """
         found = hash_bundle(file)
         if found != sha:
@@ -171,7 +171,7 @@ class BundleStore:
 
 
 def hash_bundle(file: Path) -> str:
-    """Return the sha256 of a file. Raises BundleTooLarge."""
+    """Return the sha256 of a file. Raises BundleTooLargeError."""
     if file.stat().st_size > MAX_PACKED:
         raise BundleTooLargeError(
             f"the bundle is larger than {MAX_PACKED // 1024**2} MiB; "

@@ -61,7 +61,7 @@ class StagedBundle:
 def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
     """Write ``upload`` as a zip to the named file ``target``.
 
-    Equal uploads give equal bundles. Raises BadBundle, OSError.
+    Equal uploads give equal bundles. Raises BadBundleError, OSError.
     """
     upload.seek(0)
     head = upload.read(tarfile.BLOCKSIZE)

@@ -73,7 +73,7 @@ class UploadStore:
     ) -> tuple[UploadRecord, list[str]]:
         """Begin, continue or finish the upload with this manifest.
 
-        Return it and the parts that it lacks. Raises Refused.
+        Return it and the parts that it lacks. Raises RefusedError.
 
         ``sender``: a user who must also send the parts that others have stored.
         ``check_size`` gets the bytes of the whole upload before anything is written.
@@ -105,7 +105,7 @@ class UploadStore:
         return replace(upload, complete=not missing), missing
 
     def put_part(self, upload_id: str, name: str, data: bytes, sender: str | None = None) -> None:
-        """Verify and store a part. Raises NotFound, Refused."""
+        """Verify and store a part. Raises NotFoundError, RefusedError."""
         found = part_checksum(data)
         if found != name:
             raise RefusedError(
@@ -124,7 +124,7 @@ class UploadStore:
         return sum(file.size for file in (*folder.files(), *folder.child(PARTS).files()))
 
     def get(self, upload_id: str) -> UploadRecord:
-        """Raises NotFound ``upload_not_found``."""
+        """Raises NotFoundError ``upload_not_found``."""
         found = self._find(upload_id)
         if found is None:
             raise NotFoundError(

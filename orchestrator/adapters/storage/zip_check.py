@@ -42,7 +42,7 @@ class BadBundleError(Exception):
 def check_zip(path: Path) -> list[str]:
     """Read the whole archive, and return the names of its entries.
 
-    Raises BadBundle at the first problem.
+    Raises BadBundleError at the first problem.
     """
     try:
         with path.open("rb") as file:
@@ -99,7 +99,7 @@ def _count_entries(file: BinaryIO) -> None:
 
 
 def check_directory_size(size: int) -> None:
-    """Raise BadBundle if a zip's directory of ``size`` bytes is too large."""
+    """Raise BadBundleError if a zip's directory of ``size`` bytes is too large."""
     if size > MAX_DIRECTORY:
         raise BadBundleError(
             f"the list of its files is larger than {MAX_DIRECTORY // 1024**2} MiB, "
@@ -181,7 +181,7 @@ def _check_places(entries: list[zipfile.ZipInfo]) -> None:
 
 
 def check_name(name: str, raw: str) -> None:
-    """Raise BadBundle unless ``name`` is a plain relative path.
+    """Raise BadBundleError unless ``name`` is a plain relative path.
 
     ``raw``: before the zip module cleaned it.
     """

@@ -223,7 +223,7 @@ class StudyContext:
     def run(self, name: str, **trial: Any) -> TrialResult:
         """Return an ended trial.
 
-        Raises Needs until then. ``trial``: changes to that section of its spec.
+        Raises TrialNeededError until then. ``trial``: changes to that section of its spec.
         """
         if name not in self.ended:
             raise TrialNeededError(
@@ -241,8 +241,8 @@ def study_name(spec: JobSpec, study: Study) -> str:
 def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
     """Return ``spec`` as a short run under the name NAME-KIND-``name``.
 
-    ``trial``: more fields of that section. Raises InvalidSpec. The trial keeps its number of ranks,
-    survives NaN, need not finish the job's work, and stays out of the job's storage.
+    ``trial``: more fields of that section. Raises InvalidSpecError. The trial keeps its number of
+    ranks, survives NaN, need not finish the job's work, and stays out of the job's storage.
     """
     snapshots = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
     checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=snapshots)
@@ -273,7 +273,7 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
 def measure_timing(trial: TrialResult) -> TrialTiming:
     """Return the speed of a trial, also if its time ran out or it was stopped at the target.
 
-    Raises Unusable.
+    Raises UnusableTrialError.
     """
     job = trial.job
     times = [rank.times for rank in trial.ranks if rank.times and rank.times.steps >= FEWEST_TIMED]

@@ -1,4 +1,4 @@
-"""Decides what happens to one job: (job, newest attempt, view of its group, now) -> JobStep.
+"""Decides what happens to one job: (job, newest attempt, view of its group, now) -> JobUpdate.
 
 PURE. ``inactive_jobs`` has the rules for jobs without a group.
 

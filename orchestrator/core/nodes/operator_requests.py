@@ -43,7 +43,7 @@ def cordon_node(change: NodeChange, reason: str, wish: Wish, deadline: float | N
 def uncordon_node(change: NodeChange, reason: str, force: bool) -> None:
     """Lift all cordons.
 
-    KeepStep's stays while a fault is proven, unless ``force``. Raises Refused if that leaves
+    KeepStep's stays while a fault is proven, unless ``force``. Raises RefusedError if that leaves
     nothing to lift.
     """
     record = change.record
@@ -84,7 +84,7 @@ def request_check(change: NodeChange, reason: str, busy: bool) -> None:
     """Ask for a check: under load if the node is cordoned and no job holds it (``busy``), else a
     quick one.
 
-    Raises Refused.
+    Raises RefusedError.
     """
     record = change.record
     if not record.is_worker:
@@ -112,7 +112,7 @@ def request_check(change: NodeChange, reason: str, busy: bool) -> None:
 def request_clear(change: NodeChange, reason: str, condition: str | None) -> None:
     """End the conditions of one type, or all.
 
-    Cordons stay, and KeepStep checks the node before it lifts its own. Raises Refused.
+    Cordons stay, and KeepStep checks the node before it lifts its own. Raises RefusedError.
     """
     record = change.record
     types = sorted({c.type for c in record.conditions})

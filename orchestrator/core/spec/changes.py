@@ -45,7 +45,7 @@ NOT_OF_A_RETRY = (
 
 
 def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
-    """Return ``spec`` with new values by dotted name. Raises InvalidSpec.
+    """Return ``spec`` with new values by dotted name. Raises InvalidSpecError.
 
     A mapping changes only the entries that it names. Null removes an entry of env, secrets, labels,
     inputs or outputs. For ranks, cores and memory, it lets the server choose.
@@ -81,7 +81,7 @@ def with_live_changes(
     spec: JobSpec, changes: Mapping[str, Any]
 ) -> tuple[JobSpec, Mapping[str, str]]:
     """Return the spec of an active job with ``changes``, and the new values of its secrets. Raises
-    InvalidSpec.
+    InvalidSpecError.
 
     Secrets keep their names, because the launchers have checked those against what libraries read
     at import.

@@ -61,7 +61,7 @@ def list_unset_fields(spec: JobSpec) -> tuple[str, ...]:
 def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
     """Return the spec without open fields.
 
-    Raises InvalidSpec if no valid number of ranks fits it.
+    Raises InvalidSpecError if no valid number of ranks fits it.
     """
     command = _pick_member_command(spec)
     if not spec.name:
@@ -117,7 +117,7 @@ def _pick_member_command(spec: JobSpec) -> tuple[str, ...]:
     """Return the job's command.
 
     For a sweep, prefer a member that needs no shell, because a shell hides the program. Raises
-    InvalidSpec.
+    InvalidSpecError.
     """
     if spec.sweep is None:
         return spec.command

@@ -81,7 +81,7 @@ class OwnershipService(ScopedService):
         return None if own is None else self._store.items_of({*own, self._sender})
 
     def require_sole(self, item: str, is_complete: bool) -> None:
-        """Raises Forbidden if the item also belongs to others.
+        """Raises ForbiddenError if the item also belongs to others.
 
         A mere sender can neither delete a complete upload nor prevent that.
         """

@@ -85,7 +85,7 @@ class ProjectService(ScopedService):
         return sorted(views.values(), key=lambda view: view.project.name)
 
     def one(self, name: str) -> ProjectView:
-        """Raises NotFound ``project_not_found``."""
+        """Raises NotFoundError ``project_not_found``."""
         view = next((view for view in self.all() if view.project.name == name), None)
         if view is None:
             raise NotFoundError(
@@ -113,7 +113,7 @@ class ProjectService(ScopedService):
     def set(self, name: str, changes: Mapping[str, Any]) -> ProjectView:
         """Create a project or change some of its fields.
 
-        Raises Refused ``limit_below_quota``, ``cannot_isolate``.
+        Raises RefusedError ``limit_below_quota``, ``cannot_isolate``.
         """
         self.principal.audit(
             project=name,
@@ -172,7 +172,7 @@ class ProjectService(ScopedService):
         return gaps
 
     def remove(self, name: str) -> None:
-        """Raises NotFound, Refused ``project_in_use``.
+        """Raises NotFoundError, RefusedError ``project_in_use``.
 
         A later project of that name would get what this one leaves behind.
         """
@@ -192,5 +192,8 @@ class ProjectService(ScopedService):
         self._wake.set()
 
     def preemptions(self, limit: int, after: str | None) -> tuple[list[AuditRecord], str | None]:
-        """Return a page of preemptions, newest first, and the next cursor. Raises BadCursor."""
+        """Return a page of preemptions, newest first, and the next cursor.
+
+        Raises BadCursorError.
+        """
         return self._store.audit.page({"action": str(EventReason.PREEMPTING)}, None, limit, after)

@@ -25,7 +25,7 @@ class StorageQuota:
         self._is_limited = not principal.is_admin
 
     def require_capacity(self, item: str, size: int) -> None:
-        """Raise Refused ``storage_limit`` unless an item may grow to ``size``."""
+        """Raise RefusedError ``storage_limit`` unless an item may grow to ``size``."""
         if self._is_limited:
             self._require_growth(size - self._store.of_item(self._user, item))
 

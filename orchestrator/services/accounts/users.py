@@ -81,7 +81,7 @@ class UserService(ScopedService):
     ) -> tuple[UserRecord, TokenRecord, str]:
         """Add a user, and return them with their first token and its secret.
 
-        Raises Refused ``user_exists``.
+        Raises RefusedError ``user_exists``.
         """
         user = UserRecord(
             name, role, tuple(sorted(set(projects))) or (DEFAULT_PROJECT,), self._clock.now()
@@ -103,7 +103,7 @@ class UserService(ScopedService):
     ) -> UserRecord:
         """Change a user's role, or replace their projects.
 
-        Raises Forbidden, NotFound ``user_not_found``.
+        Raises ForbiddenError, NotFoundError ``user_not_found``.
         """
         known = self._user(name)
         user = replace(
@@ -117,7 +117,7 @@ class UserService(ScopedService):
     def remove(self, name: str) -> None:
         """Remove a user, and revoke all their tokens as ``revoke`` does.
 
-        Their jobs go on. Raises NotFound.
+        Their jobs go on. Raises NotFoundError.
         """
         ended = self._store.remove_user(self._user(name).name)
         self.principal.audit(detail=f"ended {', '.join(ended) or 'no token'}")
@@ -151,8 +151,8 @@ class UserService(ScopedService):
     def add_token(self, user: str | None, name: str, days: float) -> tuple[TokenRecord, str]:
         """Return a new token and its secret.
 
-        Unless an admin asks, it expires no later than the token that asks. Raises Forbidden,
-        NotFound, Refused ``too_many_tokens``.
+        Unless an admin asks, it expires no later than the token that asks. Raises ForbiddenError,
+        NotFoundError, RefusedError ``too_many_tokens``.
         """
         user = user or self.principal.user
         now = self._clock.now()
@@ -185,7 +185,7 @@ class UserService(ScopedService):
     def revoke(self, token_id: str) -> None:
         """End a token, with the sessions, login links, tokens and targets that came from it.
 
-        Raises NotFound ``token_not_found``.
+        Raises NotFoundError ``token_not_found``.
         """
         found = self._store.find_token("id", token_id)
         if found is None or not (self._is_admin or found[0].user == self.principal.user):

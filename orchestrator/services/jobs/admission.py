@@ -30,7 +30,8 @@ def admit_job(
 ) -> JobSpec:
     """Return the spec with its project.
 
-    ``closed``: the server's own folders, its storage first. Raises InvalidSpec, Forbidden.
+    ``closed``: the server's own folders, its storage first. Raises InvalidSpecError,
+    ForbiddenError.
     """
     project = _project(spec.project, projects, queries.principal)
     problems = [*_beyond_quota(spec, project)]

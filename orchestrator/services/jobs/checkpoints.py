@@ -48,7 +48,7 @@ class CheckpointService(ScopedService):
     def latest_step(self, job: Job) -> int:
         """Return the step of the newest checkpoint that is neither damaged nor ruined by NaN.
 
-        Raises NotFound ``checkpoint_not_found``.
+        Raises NotFoundError ``checkpoint_not_found``.
         """
         checkpoints, _ = self._queries.checkpoints(job.results_id, NEWEST, None)
         newest_by_step: dict[int, TrackedCheckpoint] = {}
@@ -66,7 +66,7 @@ class CheckpointService(ScopedService):
     def checkpoint(self, ref: str, step: int) -> TrackedCheckpoint:
         """Return the newest checkpoint of a step.
 
-        Raises NotFound ``job_not_found``, ``checkpoint_not_found``.
+        Raises NotFoundError ``job_not_found``, ``checkpoint_not_found``.
         """
         job = self._jobs.job(ref)
         found = self._queries.checkpoint(job.results_id, step)
@@ -75,7 +75,7 @@ class CheckpointService(ScopedService):
         return found
 
     def verify_checkpoint(self, ref: str, step: int) -> TrackedCheckpoint:
-        """Read every byte of a checkpoint and save the result. Raises NotFound."""
+        """Read every byte of a checkpoint and save the result. Raises NotFoundError."""
         known = self.checkpoint(ref, step)
         problem = self._stored.verify(known.url)
         if problem is not None:  # retention may have removed it meanwhile
@@ -94,7 +94,9 @@ class CheckpointService(ScopedService):
     def pin_checkpoint(self, ref: str, step: int, pinned: bool) -> TrackedCheckpoint:
         """Pin a checkpoint, so that retention keeps it, or unpin it.
 
-        Raises NotFound, Refused ``checkpoint_damaged``, ``checkpoint_in_use``, ``input_in_use``."""
+        Raises NotFoundError, RefusedError ``checkpoint_damaged``, ``checkpoint_in_use``,
+        ``input_in_use``.
+        """
         known = self.checkpoint(ref, step)
         if pinned and not _ask_storage(known, self._stored.pin):
             raise NotFoundError(
@@ -126,14 +128,17 @@ class CheckpointService(ScopedService):
     def checkpoint_archive(self, ref: str, step: int) -> tuple[TrackedCheckpoint, ArchiveStream]:
         """Return a checkpoint and its files as a tar.
 
-        Raises NotFound, Refused ``checkpoint_damaged``.
+        Raises NotFoundError, RefusedError ``checkpoint_damaged``.
         """
         known = self.checkpoint(ref, step)
         return known, _ask_storage(known, self._stored.archive)
 
 
 def _ask_storage(checkpoint: TrackedCheckpoint, ask: Callable[[str], T]) -> T:
-    """Call ``ask`` with the URL of a checkpoint. Raises Refused if the checkpoint is damaged."""
+    """Call ``ask`` with the URL of a checkpoint.
+
+    Raises RefusedError if the checkpoint is damaged.
+    """
     try:
         return ask(checkpoint.url)
     except ValueError as error:

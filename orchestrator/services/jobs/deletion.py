@@ -54,7 +54,7 @@ class DeletionService(ScopedService):
 
         ``why`` goes to the audit log and the server's log.
 
-        Raises NotFound, Refused ``id_needed``, ``job_not_final``, ``job_not_removed``,
+        Raises NotFoundError, RefusedError ``id_needed``, ``job_not_final``, ``job_not_removed``,
         ``checkpoint_pinned``, ``checkpoint_in_use``, ``input_in_use``, ``member_in_use``.
         """
         if not JOB_ID.fullmatch(job_id):

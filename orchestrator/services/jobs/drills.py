@@ -46,8 +46,8 @@ class DrillService(ScopedService):
     def drill(self, ref: str, fault: DrillFault, rank: int) -> str:
         """Inject a real fault into a running job. Return a sentence that says what was done.
 
-        Raises NotFound, Refused ``job_not_running``, ``rank_out_of_range``, ``drill_not_possible``,
-        ``ambiguous_name``, ``checkpoint_in_use``, ``input_in_use``.
+        Raises NotFoundError, RefusedError ``job_not_running``, ``rank_out_of_range``,
+        ``drill_not_possible``, ``ambiguous_name``, ``checkpoint_in_use``, ``input_in_use``.
         """
         job = require_ranks(self._jobs.one(ref))
         if job.state is not JobState.RUNNING or job.desired is not DesiredJobState.RUN:
@@ -85,7 +85,7 @@ class DrillService(ScopedService):
         return done
 
     def _protect_newest_checkpoint(self, job: Job) -> None:
-        """Raise Refused if a drill would damage a needed or pinned checkpoint.
+        """Raise RefusedError if a drill would damage a needed or pinned checkpoint.
 
         Coordinators check the pin too, except those of 0.2.
         """

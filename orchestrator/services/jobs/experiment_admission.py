@@ -32,7 +32,7 @@ MAX_MEMBERS_BYTES = 16 * 1024**2
 def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
     """Return the spec with ids in ``after``.
 
-    Only existing jobs have ids, which rules out cycles. Raises InvalidSpec.
+    Only existing jobs have ids, which rules out cycles. Raises InvalidSpecError.
     """
     after = []
     for number, each in enumerate(spec.after):
@@ -60,7 +60,7 @@ def with_members_checked(
 ) -> JobSpec:
     """Refuse a set whose members would be refused, or whose trials no node can run.
 
-    Raises InvalidSpec.
+    Raises InvalidSpecError.
     """
     if spec.sweep:
         _check_members(split_secret_values(spec)[0], spec.sweep)

@@ -37,7 +37,7 @@ class ReportService:
         self._calls = BoundedExecutor(16)
 
     def report(self, job: Job, limit: int) -> Report:
-        """``limit``: the most members of a sweep. Raises Refused ``not_a_set``."""
+        """``limit``: the most members of a sweep. Raises RefusedError ``not_a_set``."""
         if job.set_state is None:
             raise RefusedError(
                 "not_a_set",

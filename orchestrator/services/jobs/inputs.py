@@ -42,7 +42,7 @@ class InputChecks:
     ) -> JobSpec:
         """Return the spec with the id and storage of each job whose output it names.
 
-        Raises InvalidSpec, Unavailable.
+        Raises InvalidSpecError, Unavailable.
         """
         inputs = dict(spec.inputs)
         problems = []

@@ -34,7 +34,7 @@ LongText = Annotated[str, ValueLimits(4 << 20)]
 class LiveJobService:
     """Acts for the principal of ``service``.
 
-    Calls about an open command raise NotFound ``exec_not_found``.
+    Calls about an open command raise NotFoundError ``exec_not_found``.
     """
 
     def __init__(self, service: JobService, groups: GroupBackend, clock: WallClock) -> None:
@@ -45,7 +45,7 @@ class LiveJobService:
     def stacks(self, ref: str) -> dict[str, list[int]]:
         """Return each stack with the ranks that have it.
 
-        Raises NotFound, Refused ``job_not_running``, ``ambiguous_name``.
+        Raises NotFoundError, RefusedError ``job_not_running``, ``ambiguous_name``.
         """
         job = self._running(ref)
         merged = dict[str, list[int]]()
@@ -62,7 +62,7 @@ class LiveJobService:
     ) -> tuple[Job, str]:
         """Record a command, and return the job and the command's id.
 
-        It starts with the first ``read`` or ``write``. Raises like ``stacks``, and Refused
+        It starts with the first ``read`` or ``write``. Raises like ``stacks``, and RefusedError
         ``rank_out_of_range``, ``exec_not_possible``.
         """
         job = self._running(ref)

@@ -42,7 +42,7 @@ class JobPlanner(ScopedService):
     def plan(self, spec: JobSpec) -> JobPlacement | WaitExplanation:
         """Return where a job would run if it were submitted now, or why it would wait.
 
-        Changes nothing. Raises InvalidSpec, Refused ``storage_unusable``.
+        Changes nothing. Raises InvalidSpecError, RefusedError ``storage_unusable``.
         """
         spec = self._validator.admit(spec)
         world = self._observer.world(None)

@@ -48,7 +48,7 @@ class ProfileService(ScopedService):
     def start(self, job: Job, rank: int) -> Profile:
         """Ask a rank for a trace of its next steps.
 
-        Raises Refused ``job_not_running``, ``rank_out_of_range``, ``profile_not_possible``.
+        Raises RefusedError ``job_not_running``, ``rank_out_of_range``, ``profile_not_possible``.
         """
         if (
             require_ranks(job).state is not JobState.RUNNING
@@ -114,7 +114,7 @@ class ProfileService(ScopedService):
         return found
 
     def get(self, job: Job, profile_id: str) -> Profile:
-        """Return a profile. Raises NotFound ``profile_not_found``."""
+        """Return a profile. Raises NotFoundError ``profile_not_found``."""
         found = self.find(job, profile_id)
         if found is None:
             raise NotFoundError(
@@ -127,7 +127,7 @@ class ProfileService(ScopedService):
     def trace(self, job: Job, profile_id: str) -> tuple[str, ArchiveStream]:
         """Return the name and the contents of a trace.
 
-        Raises NotFound, Refused ``profile_not_ready``.
+        Raises NotFoundError, RefusedError ``profile_not_ready``.
         """
         found = self.get(job, profile_id)
         folder = self._folder(job)

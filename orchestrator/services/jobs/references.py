@@ -54,7 +54,7 @@ _REFUSALS = {
 class DataReferences(ScopedService):
     """Every method can raise Unavailable.
 
-    Those that ask about needed data raise Refused ``checkpoint_in_use`` or ``input_in_use``.
+    Those that ask about needed data raise RefusedError ``checkpoint_in_use`` or ``input_in_use``.
     """
 
     def __init__(self, store: SqlStore, roots: StorageLayout) -> None:
@@ -99,8 +99,8 @@ class DataReferences(ScopedService):
                 yield DataReference(kind, owner.id, _find_checkpoint(kind, names))
 
     def refuse_nested_storage(self, spec: JobSpec) -> None:
-        """Raise InvalidSpec if the job would store its files inside the folder of another job or an
-        upload.
+        """Raise InvalidSpecError if the job would store its files inside the folder of another job
+        or an upload.
         """
         storages = [
             (kind, url) for kind, url in list_paths(spec, None) if kind is ReferenceKind.STORAGE
@@ -117,7 +117,7 @@ class DataReferences(ScopedService):
     def begin_job_deletion(self, job_id: str, now: float) -> None:
         """Mark a job as being deleted.
 
-        Also raises Refused ``checkpoint_pinned``, ``member_in_use``.
+        Also raises RefusedError ``checkpoint_pinned``, ``member_in_use``.
         """
         self._backfill()
         self._refuse(f"delete job {job_id}", self._store.begin_delete(job_id, now))
@@ -189,7 +189,10 @@ class DataReferences(ScopedService):
             return {DataReference(ReferenceKind.STORAGE, job_id) for job_id in JOB_ID.findall(url)}
 
     def _refuse(self, action: str, dependents: Sequence[DependentJob]) -> None:
-        """Raise Refused if there are dependents. Name only those that the principal may view."""
+        """Raise RefusedError if there are dependents.
+
+        Name only those that the principal may view.
+        """
         if not dependents:
             return
         visible = [job for job in dependents if self.principal.may(Permission.VIEW, job.project)]

@@ -1,8 +1,8 @@
 """Finds jobs, and saves what users want of them. The reconciler does the work.
 
 Every operation here and in the services beside this one is idempotent, and every refusal has a
-stable ``code``. All can also raise the store's Unavailable and Unreadable. Plain reads are in
-``JobQueries``.
+stable ``code``. All can also raise the store's Unavailable and UnreadableRecordError. Plain reads
+are in ``JobQueries``.
 """
 
 from __future__ import annotations
@@ -81,8 +81,8 @@ class JobService(ScopedService):
     def job(self, ref: str) -> Job:
         """Return the job with this id, else the newest job with this name; active jobs win.
 
-        Raises NotFound ``job_not_found``, Refused ``ambiguous_name`` if several projects have the
-        name.
+        Raises NotFoundError ``job_not_found``, RefusedError ``ambiguous_name`` if several projects
+        have the name.
         """
         job = self._queries.job(ref)
         if job is None:
@@ -97,7 +97,8 @@ class JobService(ScopedService):
         ``force``: kill its ranks at once, and skip the final checkpoint. If it is already being
         cancelled, this can only shorten the grace period or add ``force``.
 
-        Raises NotFound, Refused ``job_is_final`` (SUCCEEDED, FAILED) or ``ambiguous_name``.
+        Raises NotFoundError, RefusedError ``job_is_final`` (SUCCEEDED, FAILED) or
+        ``ambiguous_name``.
         """
 
         who = self.principal.who
@@ -129,8 +130,8 @@ class JobService(ScopedService):
     def suspend(self, ref: str) -> Job:
         """Save a job's state and free its nodes until ``resume``.
 
-        If an operator suspends another user's job, only operators resume it. Raises NotFound,
-        Refused ``job_is_final``, ``job_is_cancelling``, ``ambiguous_name``.
+        If an operator suspends another user's job, only operators resume it. Raises NotFoundError,
+        RefusedError ``job_is_final``, ``job_is_cancelling``, ``ambiguous_name``.
         """
 
         def wanted(job: Job) -> tuple[Job, str]:
@@ -146,7 +147,7 @@ class JobService(ScopedService):
         """Put a job back into the queue that is suspended, or pauses after a lost attempt.
 
         One that is still being suspended follows when
-        that is done. Raises like ``suspend``, Forbidden, and Refused ``job_is_held``.
+        that is done. Raises like ``suspend``, ForbiddenError, and RefusedError ``job_is_held``.
         """
 
         def wanted(job: Job) -> tuple[Job, str]:
@@ -174,7 +175,7 @@ class JobService(ScopedService):
         return self.principal != SERVER and self.principal.may(Permission.OPERATE)
 
     def respect_suspension(self, job: Job, operator: str | None, verb: JobVerb) -> None:
-        """Raise Forbidden if an operator suspended the job, and the principal is not one."""
+        """Raise ForbiddenError if an operator suspended the job, and the principal is not one."""
         if operator is not None and not self._is_operator:
             raise ForbiddenError(
                 f"a suspension by {operator} applies to {job.kind} {job.id}; "
@@ -195,8 +196,9 @@ class JobService(ScopedService):
     def set_max_cost(self, ref: str, amount: float | None) -> Job:
         """Change or remove the cost limit of a job or set.
 
-        A job that the old one has stopped then resumes. Raises NotFound, InvalidSpec, Refused
-        ``job_is_final``, ``job_is_cancelling``, ``limit_already_spent``, ``ambiguous_name``.
+        A job that the old one has stopped then resumes. Raises NotFoundError, InvalidSpecError,
+        RefusedError ``job_is_final``, ``job_is_cancelling``, ``limit_already_spent``,
+        ``ambiguous_name``.
         """
         for _ in range(_TRIES):
             require_verb_allowed(JobVerb.SUSPEND, job := self.one(ref))
@@ -245,8 +247,8 @@ class JobService(ScopedService):
     def change(self, ref: str, changes: Mapping[str, Any]) -> Job:
         """Change budgets, priority or secrets of a job, or of a set and its active members.
 
-        A job that pauses then tries at once. Raises like ``suspend``, InvalidSpec, Forbidden,
-        Refused ``secrets_locked``.
+        A job that pauses then tries at once. Raises like ``suspend``, InvalidSpecError,
+        ForbiddenError, RefusedError ``secrets_locked``.
         """
         found = self.one(ref)
         _, values = with_live_changes(found.spec, changes)
@@ -327,7 +329,7 @@ class JobService(ScopedService):
         raise VersionConflictError(f"job {ref} kept changing")
 
     def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident:
-        """Return the incident with this key. Raises NotFound ``incident_not_found``."""
+        """Return the incident with this key. Raises NotFoundError ``incident_not_found``."""
         found = self._queries.incident(job_id, attempt, generation, number)
         if found is None:
             text = (
@@ -352,7 +354,7 @@ class JobService(ScopedService):
     def one(self, ref: str) -> Job:
         """Return the job that an operation refers to.
 
-        Raises Refused ``ambiguous_name`` if several active jobs share the name.
+        Raises RefusedError ``ambiguous_name`` if several active jobs share the name.
         """
         active = [] if JOB_ID.fullmatch(ref) else self._queries.active(ref)
         if len(active) > 1:
@@ -365,7 +367,7 @@ class JobService(ScopedService):
 
 
 def require_verb_allowed(verb: JobVerb, job: Job) -> None:
-    """Raises Refused if the job's state does not allow ``verb``."""
+    """Raises RefusedError if the job's state does not allow ``verb``."""
     found = find_verb_effect(verb, job)
     if not isinstance(found, VerbEffect):
         raise RefusedError(
@@ -374,7 +376,7 @@ def require_verb_allowed(verb: JobVerb, job: Job) -> None:
 
 
 def require_ranks(job: Job) -> Job:
-    """Raises Refused ``job_not_running`` for a set."""
+    """Raises RefusedError ``job_not_running`` for a set."""
     if job.set_state is not None:
         raise RefusedError(
             "job_not_running",

@@ -37,7 +37,7 @@ class OriginResolver:
         If there is none, return the one that
         ``parent`` started from.
 
-        Raises NotFound ``checkpoint_not_found``, Refused ``checkpoint_damaged``,
+        Raises NotFoundError ``checkpoint_not_found``, RefusedError ``checkpoint_damaged``,
         ``no_sound_checkpoint``.
         """
         self._inventory.refresh(parent)
@@ -88,7 +88,7 @@ class OriginResolver:
     def named(self, wanted: StartFrom, project: str) -> Origin:
         """Return the checkpoint that ``start_from`` of a job in ``project`` refers to.
 
-        Raises InvalidSpec.
+        Raises InvalidSpecError.
         """
         source = self._queries.job(wanted.job or "", project)
         if source is None:
@@ -151,7 +151,7 @@ def find_origin_at_path(
 ) -> Origin:
     """Return the checkpoint at ``start_from.path``.
 
-    The nodes verify its checksums when they read it. Raises InvalidSpec, Unavailable.
+    The nodes verify its checksums when they read it. Raises InvalidSpecError, Unavailable.
     """
     assert spec.start_from is not None
     path = spec.start_from.path or ""

@@ -86,8 +86,8 @@ class SubmissionService(ScopedService):
         """Create a job, or find the one that the same key created before.
 
         Return it and whether it is new. ``body_hash``: of the spec
-        without secret values. Raises KeyReused, InvalidSpec, Refused ``bundle_not_found``,
-        ``storage_unusable``, ``secrets_locked``.
+        without secret values. Raises KeyReusedError, InvalidSpecError, RefusedError
+        ``bundle_not_found``, ``storage_unusable``, ``secrets_locked``.
         """
         chosen = list_unset_fields(spec)
         spec = self._validator.admit(spec)
@@ -131,9 +131,9 @@ class SubmissionService(ScopedService):
         new: while a retry is active, the same request returns it. Starts from the checkpoint of
         ``step``, by default the newest intact one.
 
-        Raises NotFound, Forbidden, KeyReused, InvalidSpec, Refused ``job_not_final``,
-        ``no_sound_checkpoint``, ``checkpoint_damaged``, ``parent_deleted``, ``secrets_locked``,
-        ``retry_is_active``, and the errors of ``submit`` for changed fields.
+        Raises NotFoundError, ForbiddenError, KeyReusedError, InvalidSpecError, RefusedError
+        ``job_not_final``, ``no_sound_checkpoint``, ``checkpoint_damaged``, ``parent_deleted``,
+        ``secrets_locked``, ``retry_is_active``, and the errors of ``submit`` for changed fields.
         """
         parent = self._jobs.job(ref)
         require_verb_allowed(JobVerb.RETRY, parent)

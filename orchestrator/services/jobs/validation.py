@@ -78,7 +78,7 @@ class SpecValidator(ScopedService):
     def with_defaults(self, spec: JobSpec) -> JobSpec:
         """Return the spec with the values that the server chooses for today's nodes.
 
-        Raises InvalidSpec.
+        Raises InvalidSpecError.
         """
         return apply_defaults(spec, self._known_nodes.all() if spec.resources.gpus_per_node else ())
 
@@ -86,7 +86,7 @@ class SpecValidator(ScopedService):
         """Return the spec with its defaults and project, and with the ids of the jobs whose outputs
         it reads or that it awaits.
 
-        Raises InvalidSpec, Refused ``storage_unusable``.
+        Raises InvalidSpecError, RefusedError ``storage_unusable``.
         """
         if spec.max_cost is not None and spec.study is None:
             self._costs.require_prices()
@@ -126,14 +126,14 @@ class SpecValidator(ScopedService):
     def check_before_storing(self, spec: JobSpec, files: list[str]) -> None:
         """Refuse a job whose bundle is not stored yet.
 
-        ``files``: the names in that bundle. Raises InvalidSpec, Refused.
+        ``files``: the names in that bundle. Raises InvalidSpecError, RefusedError.
         """
         self.starts_from(self.admit(spec))
         self.check_script(spec, files)
 
     def check_script(self, spec: JobSpec, files: list[str] | None = None) -> list[str]:
-        """Raise InvalidSpec if the job's code lacks its script, or return warnings where we do not
-        refuse it.
+        """Raise InvalidSpecError if the job's code lacks its script, or return warnings where we do
+        not refuse it.
 
         ``files``: the names in ``spec.bundle``, if that is not stored.
         """
@@ -160,8 +160,8 @@ class SpecValidator(ScopedService):
 
     def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
         """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or
-        if we are ``planning`` and it is in code that is not uploaded yet. Raises InvalidSpec,
-        Refused ``bundle_not_found``.
+        if we are ``planning`` and it is in code that is not uploaded yet. Raises InvalidSpecError,
+        RefusedError ``bundle_not_found``.
         """
         wanted = spec.start_from
         if wanted is None:
@@ -181,7 +181,10 @@ class SpecValidator(ScopedService):
         )
 
     def resolve_paths(self, job: Job) -> set[DataReference]:
-        """Return the references of a new job's paths. Raises InvalidSpec if their data is gone."""
+        """Return the references of a new job's paths.
+
+        Raises InvalidSpecError if their data is gone.
+        """
         paths = list(list_paths(job.spec, job.origin))
         if not paths:
             return set()
@@ -202,7 +205,9 @@ class SpecValidator(ScopedService):
         return self._ownership.may_use(sha256) and self._bundle_exists(sha256)
 
     def check_bundle(self, spec: JobSpec) -> None:
-        """Raise Refused ``bundle_not_found`` unless the code is there for the principal to use."""
+        """Raise RefusedError ``bundle_not_found`` unless the code is there for the principal to
+        use.
+        """
         for bundle in (
             each.bundle
             for each in with_compared_specs(spec)

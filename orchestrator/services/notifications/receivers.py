@@ -40,7 +40,8 @@ LOCKED = (
 class ReceiverService(ScopedService):
     """``webhook_url``: the setting.
 
-    Every method can raise Unavailable, and those that take a name NotFound ``target_not_found``.
+    Every method can raise Unavailable, and those that take a name NotFoundError
+    ``target_not_found``.
     """
 
     def __init__(
@@ -63,7 +64,10 @@ class ReceiverService(ScopedService):
     def add(
         self, name: str, project: str, url: str, events: Sequence[str]
     ) -> tuple[NotificationReceiver, str | None]:
-        """Add a target. Return it, and its signing secret if it is a webhook. Raises Refused."""
+        """Add a target.
+
+        Return it, and its signing secret if it is a webhook. Raises RefusedError.
+        """
         self.principal.audit(target=name, project=project)
         if name == SETTING:
             raise RefusedError(
@@ -98,13 +102,13 @@ class ReceiverService(ScopedService):
         return target, secret
 
     def change(self, name: str, events: Sequence[str]) -> NotificationReceiver:
-        """Replace the events of a target. Raises Refused."""
+        """Replace the events of a target. Raises RefusedError."""
         target = self._with_events(self._changeable(name), events)
         self._outbox.save_events(target)
         return target
 
     def remove(self, name: str) -> None:
-        """Raises Refused."""
+        """Raises RefusedError."""
         self._calls.pop(self._changeable(name).id, None)
         self._outbox.remove_target(name)
 

@@ -81,7 +81,7 @@ def test_the_program_that_starts_ray(tmp_path: Path) -> None:
 
 def test_every_module_that_we_start_is_started_with_a_safe_path() -> None:
     files = [path for folder in ("api", "orchestrator", "workers", "benchmarks") for path in (SOURCES / folder).rglob("*.py")]
-    starts = {str(path.relative_to(SOURCES)): re.findall(r'(?:"-P", )?"-m", ', path.read_text()) for path in files}
+    starts = {str(path.relative_to(SOURCES)): re.findall(r'(?:"-P", )?"-m", ', " ".join(path.read_text().split())) for path in files}
     found = {path: words for path, words in starts.items() if words and not path.endswith("preflight.py")}  # a job's command
     assert len(found) >= 5
     assert {word for words in found.values() for word in words} == {'"-P", "-m", '}

@@ -101,11 +101,12 @@ def test_a_name_from_before_it_was_refused_is_shown_as_text(jobs: tuple[str, str
 
 
 def test_only_these_print_around_the_guard() -> None:
-    """``own`` is for output whose control characters all come from KeepStep. Downloads and the output of `exec` are raw on purpose."""
-    around = re.compile(r"\bown\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
+    """``raw_stream`` is for output whose control characters all come from KeepStep. Downloads and `exec` are raw on purpose."""
+    around = re.compile(r"\braw_stream\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
     found = {str(path.relative_to(top)) for top in CLI for path in top.rglob("*.py") if around.search(path.read_text())}
-    commands = ("show", "follow", "checkpoints", "live", "uploads", "files")
-    assert found == {"terminal.py", "demo.py", *(f"commands/{name}.py" for name in commands)}
+    output = {"output/terminal.py", "output/show.py", "output/follow.py"}
+    commands = ("checkpoints", "live", "uploads", "files")
+    assert found == {"demo.py", *output, *(f"commands/{name}.py" for name in commands)}
 
 
 def test_json_stays_exact(capsys: pytest.CaptureFixture[str]) -> None:

@@ -107,7 +107,7 @@ def check_gpus(options: CheckOptions) -> CheckOutput:
 
 
 def exercise_device(options: CheckOptions, device: str, batch: int) -> float:
-    """Multiply and copy on one device. Return its copy speed in GB/s. Raises CheckFailed."""
+    """Multiply and copy on one device. Return its copy speed in GB/s. Raises CheckFailedError."""
     name = _name(torch.device(device))
     values = torch.from_numpy(make_test_matrix()).to(device).repeat(batch, 1, 1)
     for _ in options.rounds():

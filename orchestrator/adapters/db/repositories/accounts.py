@@ -70,7 +70,7 @@ class SqlAccounts:
     def save_user(self, user: UserRecord, token_id: str | None) -> list[str]:
         """Change a user, and end what only their old role could create.
 
-        Raises Forbidden unless ``token_id`` is still an admin's.
+        Raises ForbiddenError unless ``token_id`` is still an admin's.
         """
         with write_transaction(self._engine) as connection:
             lock_creator(connection, token_id, Permission.ADMINISTER)
@@ -114,7 +114,7 @@ class SqlAccounts:
     ) -> None:
         """Add a token, and forget those that expired long ago.
 
-        Raises Forbidden if its creator has lost the permission ``needs``.
+        Raises ForbiddenError if its creator has lost the permission ``needs``.
         """
         with write_transaction(self._engine) as connection:
             lock_creator(connection, token.created_with, needs)

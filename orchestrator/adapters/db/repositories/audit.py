@@ -36,7 +36,10 @@ class SqlAudit:
     def page(
         self, filters: Mapping[str, str], since: float | None, limit: int, after: str | None
     ) -> tuple[list[AuditRecord], str | None]:
-        """Return entries with these values, newest first, and the next cursor. Raises BadCursor."""
+        """Return entries with these values, newest first, and the next cursor.
+
+        Raises BadCursorError.
+        """
         query = select(AUDIT).filter_by(
             **{name: escape_column(wanted) for name, wanted in filters.items()}
         )

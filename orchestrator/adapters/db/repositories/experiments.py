@@ -162,7 +162,8 @@ class SqlExperiments:
     ) -> None:
         """Save a decision.
 
-        ``new``: the jobs of ``moves.starts``, with their first events. Raises Conflict, LeaseLost.
+        ``new``: the jobs of ``moves.starts``, with their first events. Raises VersionConflictError,
+        LeaseLost.
         """
         started = [
             replace(start.member, job_id=made.id)

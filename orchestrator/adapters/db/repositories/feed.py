@@ -67,7 +67,7 @@ class SqlFeed:
         """Return a page of the notable events of ``topics``, or (None) of all events, and the next
         cursor.
 
-        Raises BadCursor.
+        Raises BadCursorError.
         """
         last = (
             None

@@ -101,7 +101,7 @@ def read_job_page(
 ) -> tuple[list[Job], str | None]:
     """Return a page and the next cursor.
 
-    Very large specs make the page shorter. Raises BadCursor.
+    Very large specs make the page shorter. Raises BadCursorError.
     """
     kind, sections = (
         ("jobs with active ones first", _ACTIVE_FIRST) if active_first else ("jobs", _NEWEST_FIRST)

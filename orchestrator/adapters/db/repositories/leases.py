@@ -117,7 +117,7 @@ class DatabaseInUseError(SettingsError):
 def lock_sqlite_file(url: str | URL) -> Iterator[bool]:
     """Reserve a SQLite file for this server and yield True; yield False for other databases.
 
-    Raises OtherServer if it is in use.
+    Raises DatabaseInUseError if it is in use.
     """
     path = sqlite_path(url)
     if path is None:

@@ -254,7 +254,7 @@ def _write(connection: Connection, record: NodeRecord) -> None:
 def _move_history(connection: Connection, former: Sequence[NodeRecord], name: str) -> None:
     """Give the history of the ``former`` records to the node ``name``, and delete them.
 
-    Raises Conflict.
+    Raises VersionConflictError.
     """
     connection.execute(
         update(NODE_GPU_SAMPLES)

@@ -69,8 +69,8 @@ _WARNINGS = select(EVENTS).where(
 class JobQueries:
     """Every method is one transaction.
 
-    Raises Unavailable if the database does not respond, Unreadable if a requested record is
-    damaged. Lists skip such records. Thread-safe.
+    Raises Unavailable if the database does not respond, UnreadableRecordError if a requested record
+    is damaged. Lists skip such records. Thread-safe.
 
     ``principal`` finds only the jobs of projects that it may view. Methods that take a job's id
     expect one that ``job`` has returned.
@@ -90,9 +90,9 @@ class JobQueries:
         """Load and authorize a job: the one with this id, else the newest with this name in
         ``project``; active jobs win.
 
-        Jobs that the principal may not view do not exist. Raises Forbidden if it lacks the
-        request's permission for the job. Without ``project``, raises Refused ``ambiguous_name`` if
-        several projects have the name.
+        Jobs that the principal may not view do not exist. Raises ForbiddenError if it lacks the
+        request's permission for the job. Without ``project``, raises RefusedError
+        ``ambiguous_name`` if several projects have the name.
         """
         if escape_column(ref) != ref:
             return None
@@ -162,7 +162,7 @@ class JobQueries:
     ) -> tuple[list[Job], str | None]:
         """Return a page of jobs after the cursor ``after``, and the next cursor.
 
-        ``text``: a part of the name or id. Raises BadCursor. The newest job comes first. With
+        ``text``: a part of the name or id. Raises BadCursorError. The newest job comes first. With
         ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last.
         Members appear only if ``member_of`` is the id of their set.
         """
@@ -293,13 +293,13 @@ class JobQueries:
     def incidents(
         self, job_id: str, limit: int, after: str | None
     ) -> tuple[list[Incident], str | None]:
-        """Return a page of incidents, oldest first, and the next cursor. Raises BadCursor."""
+        """Return a page of incidents, oldest first, and the next cursor. Raises BadCursorError."""
         return self._history("incidents", Incident, INCIDENTS, job_id, limit, after)
 
     def events(
         self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False
     ) -> tuple[list[JobEvent], str | None]:
-        """Return a page of events and the next cursor. Raises BadCursor."""
+        """Return a page of events and the next cursor. Raises BadCursorError."""
         return self._history(
             "events", JobEvent, EVENTS, job_id, limit, after, newest_first=newest_first
         )
@@ -327,7 +327,10 @@ class JobQueries:
     def checkpoints(
         self, job_id: str, limit: int, after: str | None
     ) -> tuple[list[TrackedCheckpoint], str | None]:
-        """Return a page of checkpoints, newest first, and the next cursor. Raises BadCursor."""
+        """Return a page of checkpoints, newest first, and the next cursor.
+
+        Raises BadCursorError.
+        """
         return self._history(
             "checkpoints", TrackedCheckpoint, CHECKPOINTS, job_id, limit, after, newest_first=True
         )

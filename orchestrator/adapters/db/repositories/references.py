@@ -170,8 +170,8 @@ def lock_jobs(connection: Connection, job_ids: Collection[str]) -> set[str]:
 def lock_sources(connection: Connection, references: Collection[DataReference], job: Job) -> None:
     """Keep what a new job needs, and the job that it retries, until the transaction ends.
 
-    Raises Gone if a job is deleted. Raises InvalidSpec if an upload is deleted, or if a checkpoint
-    may be pruned.
+    Raises SourceDeletedError if a job is deleted. Raises InvalidSpecError if an upload is deleted,
+    or if a checkpoint may be pruned.
     """
     sources = sorted({reference.source for reference in references})
     job_ids = {source for source in sources if JOB_ID.fullmatch(source)}

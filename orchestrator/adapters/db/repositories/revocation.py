@@ -16,7 +16,7 @@ from orchestrator.errors import ForbiddenError
 
 
 def lock_creator(connection: Connection, token_id: str | None, permission: Permission) -> None:
-    """Raises Forbidden if the token has lost ``permission`` since its request began.
+    """Raises ForbiddenError if the token has lost ``permission`` since its request began.
 
     None: the server's own token.
     """

@@ -51,7 +51,7 @@ class SqlStoredBytes:
 
 
 def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) -> None:
-    """Raise Refused ``too_many_jobs`` or ``storage_limit`` unless the user of a new job
+    """Raise RefusedError ``too_many_jobs`` or ``storage_limit`` unless the user of a new job
     may add it.
     """
     # So that concurrent submits see each other.

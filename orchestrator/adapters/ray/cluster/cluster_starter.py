@@ -34,7 +34,7 @@ def launch_cluster(
 ) -> str:
     """Start the head and the nodes ``numbers``, which count from 1.
 
-    Return the head's address. Raises StartFailed, SettingsError.
+    Return the head's address. Raises ClusterStartError, SettingsError.
     """
     log_path = state_dir / "cluster.log"
     log_path.unlink(missing_ok=True)

@@ -92,9 +92,9 @@ def start_cluster(
 ) -> ClusterRecord:
     """Return the cluster of this state folder, and start it if it does not run.
 
-    Raises StartFailed, SettingsError. For sizes that are None, see ``default_size``. Each node can
-    offer all cores of the machine, but gets GPUs of its own. ``host``: the address or name at which
-    other machines join.
+    Raises ClusterStartError, SettingsError. For sizes that are None, see ``default_size``. Each
+    node can offer all cores of the machine, but gets GPUs of its own. ``host``: the address or name
+    at which other machines join.
     """
     running = find_cluster(state_dir)
     if running is not None:
@@ -132,7 +132,7 @@ def start_cluster(
 def _start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> ClusterRecord:
     """Try once to start a cluster, until ``deadline`` (monotonic).
 
-    Cleans up on failure. Raises StartFailed.
+    Cleans up on failure. Raises ClusterStartError.
     """
     # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
     temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")

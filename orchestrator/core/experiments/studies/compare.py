@@ -130,7 +130,7 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 
 
 def require_length(spec: JobSpec, study: Study) -> None:
-    """Raise InvalidSpec if nothing says where the full run ends."""
+    """Raise InvalidSpecError if nothing says where the full run ends."""
     if (
         study.until is None
         and equal_work.find_length(build_compared_specs(spec, study), study) is None
@@ -181,8 +181,8 @@ def _run_trials(
 ) -> tuple[dict[str, ComparedJob], list[str]]:
     """Return the jobs by letter, and why others are missing.
 
-    A job that fails once does not run again. Raises Unusable as soon as more trials cannot lead to
-    an answer.
+    A job that fails once does not run again. Raises UnusableTrialError as soon as more trials
+    cannot lead to an answer.
     """
     names = [trials.spec.name, *(str(other["name"]) for other in trials.study.others)]
     labels = {
@@ -232,7 +232,9 @@ def _add_trial(job: ComparedJob, trial: TrialResult, study: Study) -> ComparedJo
 
 
 def _require_equal_work(trials: StudyContext, jobs: Mapping[str, ComparedJob]) -> None:
-    """Raise Unusable if the steps of one job cannot be converted into those of another."""
+    """Raise UnusableTrialError if the steps of one job cannot be converted into those of
+    another.
+    """
     study = trials.study
     with_target = _retry_command(trials, "until=VALUE")
     for job in jobs.values():

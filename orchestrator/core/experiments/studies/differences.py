@@ -221,7 +221,7 @@ class _FingerprintSeries:
 
 
 def find_differences(runs: ComparedRuns) -> DifferenceReport:
-    """Compare the steps that all runs have. Raises TooManyFingerprints."""
+    """Compare the steps that all runs have. Raises FingerprintLimitError."""
     series = list(_all_series(runs))
     has_weights = any(each.entry.kind is FingerprintKind.ARRAY for each in series)
     training = [each for each in series if (each.trains if has_weights else not each.is_clock)]

@@ -69,7 +69,9 @@ def estimate_run(
     cluster: ClusterReliability,
     killed: TrialResult | None = None,
 ) -> RunEstimate:
-    """Project the job ``spec`` from each of ``runs``, on their number of nodes. Raises Unusable.
+    """Project the job ``spec`` from each of ``runs``, on their number of nodes.
+
+    Raises UnusableTrialError.
 
     ``steps``: the length of the full run, for each of ``runs``. ``killed``: a trial that shows
     whether the job survives a kill.

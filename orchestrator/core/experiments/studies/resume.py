@@ -181,7 +181,7 @@ def read_trace(
 ) -> TrialTrace:
     """Read logs by (generation, rank).
 
-    Of a repeated step, the last run counts. Raises TooManyFingerprints.
+    Of a repeated step, the last run counts. Raises FingerprintLimitError.
     """
     states: TrialStates = {}
     first_steps: dict[int, int] = {}

@@ -48,7 +48,7 @@ KINDS = {
 
 
 def plan_study_trials(spec: JobSpec) -> dict[str, JobSpec]:
-    """Return the specs of all trials that a study may need, by name. Raises InvalidSpec."""
+    """Return the specs of all trials that a study may need, by name. Raises InvalidSpecError."""
     assert spec.study is not None
     return KINDS[spec.study.kind].planned(spec, spec.study)
 

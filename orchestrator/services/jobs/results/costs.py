@@ -229,7 +229,7 @@ class CostService(ScopedService):
         )
 
     def require_prices(self) -> None:
-        """Raises InvalidSpec if no cost limit could ever be reached."""
+        """Raises InvalidSpecError if no cost limit could ever be reached."""
         if self.currency is None:
             raise InvalidSpecError(
                 FieldError(

@@ -57,7 +57,7 @@ class JobFileReader:
     def below(self, top: str = "") -> list[JobFileEntry]:
         """Return the files at or below ``top``, sorted by path.
 
-        Raises Refused ``files_damaged``, ``too_many_files``.
+        Raises RefusedError ``files_damaged``, ``too_many_files``.
         """
         if top and not is_plain_path(top):
             return []
@@ -122,7 +122,7 @@ class JobFileReader:
                     )
 
     def get(self, path: str) -> JobFileEntry:
-        """Raises NotFound ``file_not_found``, and like ``below``."""
+        """Raises NotFoundError ``file_not_found``, and like ``below``."""
         found = next((file for file in self.below(path) if file.path == path), None)
         if found:
             return found
@@ -177,7 +177,7 @@ class JobFileReader:
         return ArchiveStream(size + len(END_OF_TAR), chunks(), memory)
 
     def check(self, file: JobFileEntry) -> None:
-        """Raise Refused ``files_damaged`` if a file that KeepStep has stored is missing or has
+        """Raise RefusedError ``files_damaged`` if a file that KeepStep has stored is missing or has
         another size, or if we may not read it.
         """
         folder, name = locate_file(self._root, file.stored_at)
