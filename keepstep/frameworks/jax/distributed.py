@@ -259,9 +259,6 @@ def install_hooks() -> None:
     atexit.register(_exit_if_failed)  # runs after the script's handlers, and before that of JAX
 
 
-install_hooks()
-
-
 def check_at_first_use() -> None:
     """Check the GPUs when JAX starts its backends.
 
@@ -286,3 +283,6 @@ def check_at_first_use() -> None:
 
     # ``wrap`` would swallow the error about missing GPUs.
     undo = GPU_CHECK.replace(jax._src.xla_bridge, backends=checked)
+
+
+install_hooks()
