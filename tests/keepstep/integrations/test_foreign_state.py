@@ -257,7 +257,7 @@ def test_a_scheduler_unpickles_no_code_from_imported_settings(shm: Path, monkeyp
         optimizer = torch.optim.SGD([torch.zeros(1)], rate)
         run.restore(optimizer=optimizer, scheduler=PicklingScheduler(optimizer, 1))
 
-    monkeypatch.setattr(PlainAdapter, "settings", staticmethod(TorchHyperparameters), raising=False)
+    monkeypatch.setattr(PlainAdapter, "settings", staticmethod(TorchHyperparameters))
     author = plain_run(shm)
     restore(author, 0.1)
     author._session.stage.settings.optimizers()["optimizer"]["states"]["scheduler"]["pickle"] = pickle.dumps(Payload())

@@ -233,7 +233,7 @@ def test_a_name_cannot_leave_its_folder_in_a_store_that_resolves_dots(tmp_path: 
 
 
 def test_the_server_reads_a_limited_amount_of_indexes(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.services.jobs.results.files.INDEXES_BYTES", 1 << 20, raising=False)
+    monkeypatch.setattr("orchestrator.services.jobs.results.files.INDEXES_BYTES", 1 << 20)
     for name in ("a.json", "b.json"):
         assert JobFileReader("job-x", s3_url, ()).below() == []
         files_folder(s3_url).write(name, [b'{"versions": {}}'.ljust(600_000)])
