@@ -22,6 +22,8 @@ if sys.version_info >= (3, 11):
 else:
 
     class StrEnum(str, Enum):
+        """Stands in for ``enum.StrEnum`` on Python 3.10."""
+
         __str__ = str.__str__
         __format__ = str.__format__
 

@@ -248,7 +248,7 @@ class Batches:
             self._advance()
 
     def changed_since_step(self) -> bool:
-        """Return False, because the feed knows."""
+        """Return False, because the ``BatchTracker`` reports such changes."""
         return False
 
     def state_dict(self) -> dict[str, Any]:

@@ -30,7 +30,7 @@ class ErrorText(NamedTuple):
 
 
 class ErrorTextSource(NamedTuple):
-    """Texts of one origin.
+    """The GPU error texts that come from one source.
 
     They count only right after the pattern ``before``, because some are as common as "unknown
     error".

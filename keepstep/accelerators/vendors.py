@@ -16,7 +16,7 @@ from keepstep.accelerators import error_texts as texts
 
 @dataclass(frozen=True, kw_only=True)
 class GpuVendor:
-    """A row."""
+    """The facts about one GPU vendor."""
 
     # The attribute of ``torch.version`` that PyTorch sets when it is built for this vendor.
     build: str

@@ -146,6 +146,8 @@ def suggest_command(word: str, summaries: Mapping[str, str]) -> str | None:
 
 
 class SectionedGroup(TyperGroup):
+    """Lists the commands by section, and suggests one for an unknown name."""
+
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Find the command, or fail with at most one suggestion."""
         word = args[0]

@@ -96,7 +96,10 @@ def read_server_record(folder: Path, name: str = "server") -> ServerRecord | Non
 
 
 class ServerAddress(NamedTuple):
-    """``certificate``: path of the only one to trust; empty: trust the usual authorities."""
+    """How to reach a server and authenticate with it.
+
+    ``certificate``: path of the only one to trust; empty: trust the usual authorities.
+    """
 
     address: str
     token: str

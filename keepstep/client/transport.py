@@ -121,7 +121,9 @@ class HttpTransport:
         idempotent: bool = False,
         **options: Any,
     ) -> Any:
-        """``key``: the Idempotency-Key; without one the call is repeated only where it is
+        """Post JSON, and return the parsed response.
+
+        ``key``: the Idempotency-Key; without one the call is repeated only where it is
         ``idempotent`` by itself.
         """
         content = _encode_json(body or {})
@@ -232,7 +234,7 @@ class HttpTransport:
                 skip = max(0, skip - len(chunk))
 
     def follow(self, path: str, since: str | None, **params: Any) -> Iterator[StreamEvent]:
-        """Events of a log or of a history from behind ``since`` on.
+        """Yield the events of a log or a history that come after ``since``.
 
         Raises ServerDown when the stream breaks before its end.
         """

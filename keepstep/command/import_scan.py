@@ -53,7 +53,7 @@ class ImportScan:
         }
 
     def read_program(self, program: PythonProgram) -> Iterator[ImportAction]:
-        """Yield the program's acts in order.
+        """Yield the program's imports and changes of the environment, in order.
 
         Those of its own modules come at the point of their import.
         """

@@ -22,7 +22,9 @@ _SAFE_PATH = getattr(sys.flags, "safe_path", sys.flags.isolated)  # Python 3.10 
 
 
 class PythonProgram:
-    """``flags`` are interpreter options, ``kind`` is one of KINDS, and ``argv`` starts with the
+    """A parsed Python command line.
+
+    ``flags`` are interpreter options, ``kind`` is one of KINDS, and ``argv`` starts with the
     script, the module or the code.
     """
 

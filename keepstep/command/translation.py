@@ -67,7 +67,10 @@ _MODULES = {"torch.distributed.run": "torchrun", "accelerate.commands.launch": A
 
 @dataclass(frozen=True)
 class LaunchCommand:
-    """``words``: all that follows the tool's name. ``script``: with its arguments."""
+    """A parsed command of a launch tool such as torchrun.
+
+    ``words``: all that follows the tool's name. ``script``: with its arguments.
+    """
 
     tool: str
     words: list[str]
@@ -170,7 +173,10 @@ def is_launcher(program: PythonProgram) -> bool:
 
 
 def parse_launch(framework: str, command: Sequence[str]) -> LaunchCommand | None:
-    """Return None if the command runs as it is. Raises BadCommand."""
+    """Parse a launch tool's command. Return None if the command runs as it is.
+
+    Raises BadCommand.
+    """
     if base_framework(framework) != "pytorch" or (found := find_tool(command)) is None:
         return None
     name, words = found

@@ -15,7 +15,10 @@ _ZIP = b"PK\x03\x04"  # torch.save, .keras and .npz
 
 
 def is_complete_file(file: BinaryIO, name: str) -> bool | None:
-    """Return None if the format cannot tell. Raises OSError."""
+    """Return whether a file was written to its end; None if the format cannot tell.
+
+    Raises OSError.
+    """
     size = file.seek(0, os.SEEK_END)
     file.seek(0)
     head = file.read(8)

@@ -10,7 +10,7 @@ from keepstep.protocol.status_page import StatusPage
 
 
 class ProgressHeartbeat:
-    """Does nothing until ``attach``."""
+    """Shows progress between two steps on the status page. Does nothing until ``attach``."""
 
     def __init__(self) -> None:
         self._status_page: StatusPage | None = None

@@ -28,7 +28,7 @@ class StageLoop(NamedTuple):
 
 
 class CallSurroundings(NamedTuple):
-    """``line`` stands for a call.
+    """The place of a call in the source, and the loops around it. ``line`` stands for the call.
 
     The branches of an ``if`` with ``else``, or of a ``try``, share one: a restart may take the
     other.

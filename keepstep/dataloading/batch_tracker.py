@@ -41,7 +41,9 @@ FORKED = (
 
 
 class BatchTracker:
-    """Create it in the training thread.
+    """Tracks which batches of one source training has used.
+
+    Create it in the training thread.
 
     ``warn`` takes a text with the placeholder {name}. Batches are numbered from 1.
     """
@@ -72,7 +74,10 @@ class BatchTracker:
 
     @property
     def may_lag(self) -> bool:
-        """False once we know that training uses each batch as soon as it is handed out."""
+        """Whether training may be behind the batches that were handed out.
+
+        False once we know that training uses each batch as soon as it is handed out.
+        """
         return self.threaded or self.depth.is_counting or bool(self.depth.value)
 
     @property
@@ -100,7 +105,10 @@ class BatchTracker:
         return self.may_lag or get_ident() != self._trainer
 
     def begin_fetch(self) -> None:
-        """Call it before the source prepares a batch, at least the first one."""
+        """Record the global random state before the first batch.
+
+        Call it before the source prepares a batch, at least the first one.
+        """
         if not self.handed_out:
             self._generators = global_generator_states()
 
@@ -176,7 +184,10 @@ class BatchTracker:
         )
 
     def step_finished(self, is_idle: bool) -> None:
-        """``is_idle``: the step has taken its batches from other sources."""
+        """Update the count of used batches after a step.
+
+        ``is_idle``: the step has taken its batches from other sources.
+        """
         self._trainer = get_ident()
         received = self._received.get(self._trainer, 0)
         self._generators = None if received else self._generators

@@ -17,7 +17,10 @@ LONGEST_DELAY = 4  # steps in a row; with several tiny sources, each step may en
 
 
 class EpochEndTracker:
-    """Follows the data among the parts. ``is_now``: the newest step has ended an epoch."""
+    """Notices when the data among the parts ends an epoch.
+
+    ``is_now``: the newest step has ended one.
+    """
 
     def __init__(self, parts: Mapping[str, Any], world_size: int) -> None:
         # This keeps a replaced loader alive, because its position may hold it only weakly.

@@ -26,7 +26,7 @@ def count_depth(counts: Sequence[int]) -> int | None:
 
 
 class PrefetchDepth:
-    """The depth behind one source.
+    """How many batches of one source a prefetcher holds at the end of a step.
 
     ``stated`` comes from the script, and ``restored`` from before a restart.
     """
@@ -41,7 +41,7 @@ class PrefetchDepth:
 
     @property
     def value(self) -> int | None:
-        """None if it is not known."""
+        """The depth in batches, or None if it is not known."""
         if self.stated is not None:
             return self.stated
         return self.counted if self.restored is None else self.restored
@@ -72,7 +72,9 @@ class PrefetchDepth:
         self.is_counting = self.counts[0] > 1 and len(self.counts) <= COMPARED_STEPS
 
     def drop_short_step(self) -> None:
-        """Call it if the last step has turned out to end an epoch, where it may have found too few
+        """Forget the last step's count if it is below the first step's.
+
+        Call it if the last step has turned out to end an epoch, where it may have found too few
         batches.
         """
         if self.is_counting and not self.counted and self.counts[-1] < self.counts[0]:

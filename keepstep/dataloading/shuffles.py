@@ -129,7 +129,7 @@ class _UncopiedGenerator:
 
 
 class _ShufflePass:
-    """Stands on both sides of the library's shuffle.
+    """Wraps the input and the output of the library's shuffle.
 
     It marks each row with its round, and counts the marks that come out. Its iterators raise
     SeekFailed if the seed or the source's rows are not those from before the restart.

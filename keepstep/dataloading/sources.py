@@ -52,7 +52,10 @@ _loaders: weakref.WeakKeyDictionary[Any, _LoaderStates] = weakref.WeakKeyDiction
 
 
 class BatchTrackerGroup:
-    """The feeds of one training, as a ``StepListener``. ``warn`` takes a key and a text."""
+    """The batch trackers of one training, as a ``StepListener``.
+
+    ``warn`` takes a key and a text.
+    """
 
     def __init__(self, warn: Callable[[str, str], None]) -> None:
         self._warn = warn
@@ -338,8 +341,10 @@ class _LoaderStates(LoaderPosition):
         return _generator_state(self._loader()) if after is None else after.generator
 
     def restore_generator(self, state: Any) -> None:
-        """torchdata restores the loader's ``generator`` without the seed that each epoch draws, so
-        later epochs would get another order.
+        """Restore the loader's ``generator``.
+
+        torchdata restores it without the seed that each epoch draws, so later epochs would get
+        another order.
         """
         loader: Any = self._loader()
         if state is None or self.generator is None:

@@ -70,7 +70,10 @@ class StateCandidate(NamedTuple):
 
 
 class ObjectWalker:
-    """One walk. It has ``script`` read each file of the user that defines something we meet."""
+    """Collects the objects that could be training state, in one walk.
+
+    It has ``script`` read each file of the user that defines something we meet.
+    """
 
     def __init__(self, script: ScriptAnalysis, in_trainer: bool) -> None:
         self.found: list[StateCandidate] = []

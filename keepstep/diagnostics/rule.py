@@ -39,7 +39,7 @@ from keepstep.state.rank_local import RankLocalState
 SAMPLES = 128  # unsaved arrays that we read for each part or variable
 # Attached notes whose numbers could equal a counter by chance.
 _NOT_STATE = ("settings", "prefetching", "interval")
-SnapshotTrees = tuple[dict[str, Any], RankLocalState]  # from Adapter.capture
+SnapshotTrees = tuple[dict[str, Any], RankLocalState]  # from FrameworkAdapter.capture
 
 
 @dataclass(frozen=True)

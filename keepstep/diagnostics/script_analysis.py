@@ -40,7 +40,7 @@ _OVERWRITES = {
 
 
 class ScriptAnalysis:
-    """Sets of keys, from all files that were read."""
+    """How the script uses its variables, as sets of keys from all files that were read."""
 
     def __init__(self) -> None:
         self.carried: set[str] = set()  # the next value depends on the last one

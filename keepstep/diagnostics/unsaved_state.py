@@ -69,7 +69,9 @@ class UnsavedStateWatch:
                     self._new_optimizer, self._extra_looks = True, self._extra_looks - 1
 
     def look_if_due(self, step: int, parts: dict[str, Any], trees: SnapshotTrees | None) -> None:
-        """Call it at each step: with the trees of its snapshot, if it has one, and then without.
+        """Look for unsaved state if a check is due.
+
+        Call it at each step: with the trees of its snapshot, if it has one, and then without.
 
         It never raises.
         """

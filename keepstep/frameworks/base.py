@@ -260,7 +260,7 @@ class DeviceQueue(Protocol):
     """The work that a device has not done yet."""
 
     def drain(self) -> None:
-        """Called before a snapshot. Wait until the device is idle."""
+        """Wait until the device is idle. Called before a snapshot."""
 
     def read_later(self, value: Any) -> LateValue | None:
         """Start to copy a metric's value without waiting. Return None to have it read at once."""

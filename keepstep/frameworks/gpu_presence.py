@@ -55,7 +55,9 @@ def encode_gpu_assignment(gpus: int, env: Mapping[str, str]) -> dict[str, str]:
 
 
 def read_gpu_assignment() -> GpuAssignment | None:
-    """Return None in a job without GPUs, and in a process that is not a rank, such as a launcher or
+    """Return the GPUs that the job has on this node.
+
+    Return None in a job without GPUs, and in a process that is not a rank, such as a launcher or
     a data loader's worker.
     """
     in_rank = (

@@ -54,11 +54,11 @@ class BottleneckAdvice:
 
 @dataclass(frozen=True)
 class FrameworkSpec:
-    """A row. Only ``strategies`` is required."""
+    """The facts about one framework. Only ``strategies`` is required."""
 
     strategies: tuple[StrategySpec, ...]  # the default first
     title: str = ""  # its name in a sentence
-    adapter: str | None = None  # "module:class" of an ``FrameworkAdapter``
+    adapter: str | None = None  # "module:class" of a ``FrameworkAdapter``
     module: str | None = None  # a script that has imported it uses this framework
     implied_by: tuple[str, ...] = ()  # libraries that suggest it, if a script imports no framework
     extra: str | None = None  # keepstep[extra] installs it

@@ -37,7 +37,10 @@ _SAME_FAILURE_S = 5  # torchrun itself sends SIGKILL 30 s after the first failur
 
 
 def hook_torchrun(api: Any) -> None:
-    """On GPUs, `accelerate launch` ends up here too."""
+    """Hook the function with which torchrun starts its processes.
+
+    On GPUs, `accelerate launch` ends up here too.
+    """
     if TORCHRUN_VARIABLE in os.environ:
         TORCHRUN.check(api=api)
         TORCHRUN.wrap(api, launch_agent=partial(_launch_agent, api))

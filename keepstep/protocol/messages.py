@@ -44,7 +44,7 @@ class LauncherOrder(ProtocolMessage):
 
 @dataclass(frozen=True)
 class StartRank(LauncherOrder):
-    """Comes with the rank's log pipe.
+    """Start a rank. Comes with the rank's log pipe.
 
     ``secret`` and ``doubtful`` name the variables whose values are masked in errors.
     """
@@ -112,7 +112,7 @@ class Forked(LauncherReport):
 
 @dataclass(frozen=True)
 class Exited(LauncherReport):
-    """``at``: Unix time. ``code``: negative for a signal."""
+    """A rank has exited. ``at``: Unix time. ``code``: negative for a signal."""
 
     rank: int
     pid: int
@@ -144,9 +144,9 @@ class Killed(LauncherReport):
 
 @dataclass(frozen=True)
 class StartLauncher(ProtocolMessage):
-    """``config``: the file with a LauncherConfig.
+    """Asks a warm launcher to fork a job's launcher.
 
-    ``errors``: the file for the launcher's own output.
+    ``config``: the file with a LauncherConfig. ``errors``: the file for the launcher's own output.
 
     ``home``: the folder of a new warm launcher, if the job needs more imports. Empty: the job's
     launcher does them.
@@ -185,7 +185,10 @@ class LauncherExited(ProtocolMessage):
 
 @dataclass(frozen=True)
 class StartExec(ProtocolMessage):
-    """Comes with the command's input, output and error stream. ``command`` is empty for a shell."""
+    """Run a command inside a job.
+
+    Comes with the command's input, output and error stream. ``command`` is empty for a shell.
+    """
 
     command: list[str] = field(repr=False)
     cwd: str

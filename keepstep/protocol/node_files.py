@@ -17,7 +17,7 @@ MAX_FILE_BYTES = 1 << 20
 
 @dataclass(frozen=True)
 class NodeFiles:
-    """``shm``: the node's folder.
+    """The paths of the files in a node's shared memory. ``shm``: the node's folder.
 
     Where a method takes a string, "*" makes the name a pattern for ``glob``.
     """

@@ -26,6 +26,8 @@ class ProtectionLevel(StrEnum):
 
 @dataclass(frozen=True)
 class ProtectionReport:
+    """A training's protection level, with its reason and remedy."""
+
     level: ProtectionLevel
     reason: str  # a sentence without its period
     remedy: str = ""  # the one change that would raise the level, in the imperative

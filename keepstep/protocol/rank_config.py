@@ -60,9 +60,10 @@ class TrialConfig:
 
 @dataclass(frozen=True)
 class RankConfig:
-    """``shm`` is None if no snapshots are taken.
+    """The settings that a rank reads from its environment.
 
-    ``snapshot_every`` None means "auto". ``every_steps`` None: no periodic checkpoints.
+    ``shm`` is None if no snapshots are taken. ``snapshot_every`` None means "auto". ``every_steps``
+    None: no periodic checkpoints.
     """
 
     place: RankPosition

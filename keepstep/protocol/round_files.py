@@ -25,18 +25,23 @@ class RoundVerdict:
 
     @property
     def first_pending(self) -> int:
-        """In a generation's first round, ``next`` is the restored step, which is safe already."""
+        """The first step that is not safe yet but may become so.
+
+        In a generation's first round, ``next`` is the restored step, which is safe already.
+        """
         return max(self.next, self.safe + 1)
 
 
 class RoundFiles:
+    """The files through which a node's ranks and their agent coordinate rounds."""
+
     def __init__(self, shm: Path) -> None:
         self._verdict = NodeFiles(shm).verdict()
         self._bell = NodeFiles(shm).bell()
         self._verdict_name = os.fsencode(self._verdict)  # small states look for it at each step
 
     def verdict(self) -> RoundVerdict | None:
-        """Return None until the first round begins."""
+        """Return the agent's verdict, or None until the first round begins."""
         if not os.access(self._verdict_name, os.F_OK):
             return None
         try:
@@ -50,7 +55,7 @@ class RoundFiles:
             os.close(file)
 
     def publish(self, verdict: RoundVerdict) -> None:
-        """Raises OSError."""
+        """Write the verdict for the ranks. Raises OSError."""
         write_atomically(self._verdict, b"%d %d %d" % astuple(verdict))
 
     @property

@@ -95,7 +95,7 @@ class StatusView:
     metrics: dict[str, float]
     # Metric -> first step of this generation where it was NaN or infinite.
     nonfinite: dict[str, int]
-    nonfinite_since: int  # see Metrics.nonfinite_since
+    nonfinite_since: int  # see MetricPublisher.nonfinite_since
     elastic: bool = False  # the script allows another number of ranks
     times: StepTimes | None = None  # up to ``step``
     # The kernel's id of the thread that trains; 0 until the script calls keepstep.start().
@@ -121,6 +121,8 @@ def _metrics_text(values: dict[str, float], nonfinite: dict[str, int]) -> bytes:
 
 
 class StatusPage:
+    """The memory-mapped file on which a rank shows its step, phase and metrics."""
+
     def __init__(self, memory: mmap.mmap) -> None:
         self._memory = memory
 

@@ -75,6 +75,8 @@ class SketchHeader:
 
 @dataclass(frozen=True)
 class SketchFile:
+    """A sketch with its header, as it is stored."""
+
     header: SketchHeader
     body: bytes
 
@@ -84,7 +86,7 @@ class SketchFile:
 
 
 def parse_sketch(data: bytes) -> SketchFile | None:
-    """Return None for anything but a whole sketch."""
+    """Parse a sketch file. Return None for anything but a whole sketch."""
     try:
         size, checksum = _PREFIX.unpack_from(data)
         content = data[_PREFIX.size : _PREFIX.size + size]
@@ -136,7 +138,7 @@ def write_sketch(shm: Path, rank: int, slot: int, sketch: SketchFile) -> None:
 
 
 def read_verdict(shm: Path, rank: int, generation: int) -> StepVerdict | None:
-    """Return None until the rank has given its verdict. It gives at most one in each generation."""
+    """Return the rank's verdict, or None until it has one. It gives at most one per generation."""
     try:
         verdict: StepVerdict = read_rank_json(NodeFiles(shm).verification(rank), StepVerdict)
     except (OSError, ValueError):

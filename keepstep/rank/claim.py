@@ -81,7 +81,7 @@ def claim_unasked(environment: RankConfig) -> bool:
 
 
 def claim_command(environment: RankConfig, command: str) -> bool:
-    """Return False if another running process of this rank has named the same hash of a command."""
+    """Claim a command's hash. Return False if another running process of this rank has it."""
     return _lock(environment, _FIRST_COMMAND + int(command[:_COMMAND_DIGITS], 16))
 
 

@@ -157,7 +157,7 @@ class PartHyperparameters:
     """
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
-        # Callbacks, see ``attributes``.
+        # Callbacks, see ``attribute_tracking``.
         held = (
             getattr(part, "__dict__", {}).get("attribute_owners", {}) for part in parts.values()
         )

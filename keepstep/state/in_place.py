@@ -355,7 +355,7 @@ def _memory(array: Any) -> weakref.ref[Any] | None:
 
 
 def leaf_at(tree: Any, path: TreePath) -> Any:
-    """Return None if the tree has no such path."""
+    """Return the value at ``path``, or None if the tree has no such path."""
     for key in path:
         if isinstance(tree, dict):
             tree = tree.get(key)

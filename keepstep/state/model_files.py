@@ -77,7 +77,7 @@ def current_folders() -> dict[str, str]:
 
 
 class FolderRelocation:
-    """The way from the result ``before`` of ``current_folders`` to this process.
+    """Maps the folders ``before``, a result of ``current_folders``, to those of this process.
 
     It is false if both have the same folders.
     """

@@ -43,7 +43,7 @@ _is_restricted = ContextVar("is_restricted", default=False)
 
 @contextlib.contextmanager
 def restrict_pickle(restricted: bool) -> Iterator[None]:
-    """Set or lift the limit for this thread.
+    """Limit pickle to plain data in this thread, or lift that limit.
 
     Under it, pickle raises StateError for any other class or function.
     """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-REBUILT = {"resize": "rebuild"}  # ``elastic.adapt`` builds it from the values of all ranks
+REBUILT = {"resize": "rebuild"}  # ``adapt_local_state`` builds it from the values of all ranks
 COPIED = {"resize": "copy"}  # each rank takes the value of one saved rank
 DROPPED = {"resize": "drop"}  # it goes back to its default
 REFUSED = {"resize": "refuse"}  # a resize fails unless it is empty
@@ -13,9 +13,10 @@ REFUSED = {"resize": "refuse"}  # a resize fails unless it is empty
 
 @dataclass
 class RankLocalState:
-    """The field names are keys in checkpoints, so never rename one.
+    """The state that belongs to one rank.
 
-    A new field needs an empty default, which older checkpoints get.
+    The field names are keys in checkpoints, so never rename one. A new field needs an empty
+    default, which older checkpoints get.
     """
 
     parts: dict[str, Any] = field(default_factory=dict, metadata=REBUILT)
@@ -33,7 +34,8 @@ class RankLocalState:
     # See ``OriginalArrays``.
     replaced: dict[str, list[str]] = field(default_factory=dict, metadata=COPIED)
     elastic: bool = field(default=False, metadata=DROPPED)  # the script passed elastic=True
-    attached: dict[str, Any] = field(default_factory=dict, metadata=COPIED)  # see ``Stage.attach``
+    # See ``TrainingStage.attach``.
+    attached: dict[str, Any] = field(default_factory=dict, metadata=COPIED)
     nonfinite_since: int = field(default=0, metadata=DROPPED)  # see ``MetricPublisher``
     # By part, what an export needs to know about its adapter.
     lora: dict[str, str] = field(default_factory=dict, metadata=DROPPED)

@@ -38,6 +38,8 @@ class ArraySource(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SavedArray:
+    """A saved array that has not been read yet."""
+
     spec: LeafSpec
     holder: ArraySource
     digest: int | None = None  # xxh3 of its bytes, if known

@@ -14,9 +14,12 @@ from hashlib import blake2b
 
 @dataclass(frozen=True)
 class HyperparameterHashes:
-    """``hashes`` has "name:hash" for each group of values, separated by spaces.
+    """Tells the trials of a search apart by their hyperparameters.
 
-    ``is_automatic``: neither the script nor the job has asked for snapshots."""
+    ``hashes`` has "name:hash" for each group of values, separated by spaces.
+
+    ``is_automatic``: neither the script nor the job has asked for snapshots.
+    """
 
     hashes: str = ""
     is_automatic: bool = False

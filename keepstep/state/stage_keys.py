@@ -28,9 +28,10 @@ _TIME_OR_ID = re.compile(
 
 @dataclass(frozen=True)
 class StageKey:
-    """All values except ``job`` are hashes, because a command may contain secrets.
+    """Identifies a stage across restarts.
 
-    Empty means that there is none.
+    All values except ``job`` are hashes, because a command may contain secrets. Empty means that
+    there is none.
     """
 
     job: str

@@ -34,7 +34,10 @@ _ANSWER = struct.Struct("=xB62xII")  # state, user id, inode
 
 @dataclass(frozen=True)
 class TcpSocket:
-    """``user``: None if no process has it open, because it is closed or not accepted yet."""
+    """A TCP socket as the kernel reports it.
+
+    ``user``: None if no process has it open, because it is closed or not accepted yet.
+    """
 
     local: TcpEndpoint
     remote: TcpEndpoint

@@ -48,9 +48,10 @@ class ValueDistance(NamedTuple):
 
 
 class StepComparison(NamedTuple):
-    """``detail`` continues a sentence that begins with the step.
+    """The result of comparing a repeated step with its first run.
 
-    ``path``: of the value that has decided, unless all are equal.
+    ``detail`` continues a sentence that begins with the step. ``path``: of the value that has
+    decided, unless all are equal.
     """
 
     verification: Verification
@@ -120,7 +121,9 @@ def compare_step(
 def measure_distance(
     path: str, before: SampleReading | None, first: SampleReading, repeated: SampleReading
 ) -> ValueDistance:
-    """A value that is new in this step, or has another size than before, counts as changed from
+    """Measure how far apart two runs of a step have left one value.
+
+    A value that is new in this step, or has another size than before, counts as changed from
     zero.
     """
     old = _to_floats(first)

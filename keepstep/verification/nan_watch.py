@@ -6,9 +6,10 @@ from keepstep.verification.sketch import ReadingKind, StateSample, readings_equa
 
 
 class NanWatch:
-    """An array that has NaN in its first sample may hold it on purpose.
+    """Detects from samples that NaN has ruined a stage's weights.
 
-    So may a buffer, and so may any array hold infinity.
+    An array that has NaN in its first sample may hold it on purpose. So may a buffer, and so may
+    any array hold infinity.
 
     ``follows_nan``: the restored state or the stage before was ruined, so NaN in the first sample
     is not on purpose.
@@ -22,7 +23,7 @@ class NanWatch:
         self._trained: set[str] = set()  # of these, the ones that have changed without getting NaN
 
     def is_ruined(self, sample: StateSample) -> bool | None:
-        """Return None if the sample proves nothing."""
+        """Return whether NaN has ruined the weights, or None if the sample proves nothing."""
         floats = {path: reading for path, reading in sample.items() if reading.epsilon}
         weights = {
             path: reading for path, reading in floats.items() if reading.kind is ReadingKind.WEIGHT

@@ -51,7 +51,7 @@ def choose_arrays(
 
 
 def select_from_state(part: Any) -> SelectedLeaves:
-    """The ``Selection`` for a tree, a random generator, or an object with ``state_dict``."""
+    """Select the leaves to sample from a tree, a random generator, or a part's ``state_dict``."""
     numbers = []
     arrays = {}
     for path, leaf in _walk(get_part_state(part), "", MAX_DEPTH, MAX_LEAVES):

@@ -23,9 +23,10 @@ class ReadingKind(StrEnum):
 
 
 class SampleReading(NamedTuple):
-    """``values``: a float, or a NumPy array with one axis.
+    """The sampled values of one leaf.
 
-    ``epsilon``: the relative spacing of its original type; 0 for integers.
+    ``values``: a float, or a NumPy array with one axis. ``epsilon``: the relative spacing of its
+    original type; 0 for integers.
     """
 
     kind: ReadingKind

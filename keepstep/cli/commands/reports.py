@@ -44,7 +44,10 @@ def report(
 
 
 def print_report(client: Client, found: Report, html: Path | None, as_json: bool) -> None:
-    """In JSON, the fields of `data` are also at the top."""
+    """Print the report of a sweep or a study.
+
+    In JSON, the fields of `data` are also at the top.
+    """
     if as_json:
         show.print_json({**found["data"], **found})
     else:

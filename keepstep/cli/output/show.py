@@ -58,7 +58,7 @@ COLORS |= {
 def print_json(value: Any, file: TextIO | None = None) -> None:
     """Print a value as one line of JSON, by default to stdout."""
     text = json.dumps(value, ensure_ascii=False)
-    # json.dumps must escape unprintable characters itself: the escapes of `terminal.guard` are not
+    # json.dumps must escape unprintable characters itself: the escapes of `guard_streams` are not
     # valid JSON.
     print(text if text.isprintable() else json.dumps(value), file=file)
 

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class AccountClient(BaseClient):
-    """Only an admin may manage users and projects, and read the audit log."""
+    """Manages users, tokens and projects.
+
+    Only an admin may manage users and projects, and read the audit log.
+    """
 
     def me(self) -> User:
         """Return the user of this client's token."""

@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
 
 class NodeClient(BaseClient):
-    """``node`` is a name or an id.
+    """Manages nodes and the cluster.
+
+    ``node`` is a name or an id.
 
     ``reason`` goes into the node's history, with your user and host name.
     """

@@ -12,7 +12,10 @@ if TYPE_CHECKING:
 
 
 class ReceiverClient(BaseClient):
-    """Only operators and admins may see and change targets."""
+    """Manages the targets of notifications.
+
+    Only operators and admins may see and change targets.
+    """
 
     def targets(self) -> Sequence[Target]:
         """Return all targets, with when each last failed and why."""

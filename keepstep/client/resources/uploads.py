@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 
 class UploadClient(BaseClient):
+    """Creates, lists and deletes uploads."""
+
     def upload(
         self, path: Path | str, on_progress: Callable[[str, int, int], None] | None = None
     ) -> Upload:

@@ -34,12 +34,12 @@ class PackedBundle:
 
 
 def pack_folder(folder: Path) -> PackedBundle:
-    """The bundle of a folder. Raises BadInput."""
+    """Pack a folder into a bundle. Raises BadInput."""
     return pack_survey(check_bundle_limits(survey_folder(folder)))
 
 
 def pack_survey(found: FolderSurvey) -> PackedBundle:
-    """The bundle of what was found. Raises BadInput."""
+    """Pack the surveyed files and folders into a bundle. Raises BadInput."""
     target = tempfile.TemporaryFile(prefix="keepstep-pack-")  # noqa: SIM115 - handed to the caller
     try:
         with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED, compresslevel=6) as archive:
@@ -65,7 +65,7 @@ def pack_survey(found: FolderSurvey) -> PackedBundle:
 
 
 def check_bundle_limits(found: FolderSurvey) -> FolderSurvey:
-    """The same. Raises BadInput where it cannot be a bundle."""
+    """Return ``found`` if it can be packed as a bundle. Otherwise raise BadInput."""
     files = found.files
     if len(files) + len(found.folders) > MAX_ENTRIES:
         raise BadInput(

@@ -65,7 +65,9 @@ class ExcludedPath:
 
 @dataclass(frozen=True)
 class FolderSurvey:
-    """``files`` by name; ``folders``: those that no file brings along; ``left_out``: the largest
+    """What a folder's bundle includes and leaves out.
+
+    ``files`` by name; ``folders``: those that no file brings along; ``left_out``: the largest
     first.
     """
 
@@ -92,7 +94,7 @@ class FolderSurvey:
         return kept
 
     def summary(self) -> dict[str, Any]:
-        """As JSON."""
+        """Return the totals and the largest excluded paths as JSON values."""
         left_out = [
             {"path": i.name, "bytes": i.size, "at_least": i.at_least, "rule": i.rule}
             for i in self.left_out[:NAMED]
@@ -106,7 +108,10 @@ class FolderSurvey:
 
 
 class _IgnoreFile:
-    """``name`` as in the zip; its rules hold for what lies below ``prefix``."""
+    """One file of ignore rules.
+
+    ``name`` as in the zip; its rules hold for what lies below ``prefix``.
+    """
 
     def __init__(self, name: str, prefix: str, text: str) -> None:
         self._name = name
@@ -132,7 +137,10 @@ class _PendingFolder:
 
 
 def survey_folder(root: Path) -> FolderSurvey:
-    """Looks through a folder and reads no file but those with rules. Raises BadInput."""
+    """List what a folder's bundle includes and leaves out.
+
+    It reads only the files with ignore rules. Raises BadInput.
+    """
     if not root.is_dir():
         raise BadInput(f"working_dir: {root} is not a folder")
     files: list[IncludedFile] = []

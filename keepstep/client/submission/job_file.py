@@ -47,7 +47,7 @@ AS_WRITTEN = ("command", "env")
 
 
 class _PairsLoader(RestrictedYamlLoader):
-    """Mappings as Pairs, with what they merge (`<<`) as a name like others."""
+    """Loads mappings as ``KeyValuePairs``, with the merge key `<<` as an ordinary name."""
 
 
 _PairsLoader.add_constructor(
@@ -58,7 +58,7 @@ _PairsLoader.add_constructor("tag:yaml.org,2002:merge", lambda loader, node: nod
 
 
 class _NumbersAsTextLoader(RestrictedYamlLoader):
-    """Numbers and booleans as they are written."""
+    """Loads numbers and booleans as they are written."""
 
 
 for _tag in ("int", "float", "bool"):
@@ -69,7 +69,9 @@ for _tag in ("int", "float", "bool"):
 
 @dataclass(frozen=True)
 class LoadedJobSpec:
-    """``spec``: as the server takes it, without ``working_dir``.
+    """A job spec and the code to upload with it.
+
+    ``spec``: as the server takes it, without ``working_dir``.
 
     ``upload``: what of that folder the job gets; None: there is none.
     """

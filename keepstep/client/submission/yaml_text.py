@@ -31,8 +31,9 @@ class RejectedYamlError(yaml.MarkedYAMLError):
 
 
 class RestrictedYamlLoader(yaml.SafeLoader):
-    """Without dates and the like: they have no place in JSON, and `name: 2026-01-31` means the
-    text.
+    """Loads YAML without dates and similar types.
+
+    They have no place in JSON, and `name: 2026-01-31` means the text.
     """
 
     yaml_constructors: ClassVar = {

@@ -87,7 +87,9 @@ def choose_files(
 
 @dataclass
 class FileDownloader:
-    """``server`` returns the current connection.
+    """Downloads and verifies a job's files.
+
+    ``server`` returns the current connection.
 
     ``route``: of the job's files. ``progress`` gets the bytes done so far.
 

@@ -36,7 +36,9 @@ ProgressCallback = Callable[[str, int, int], None]
 def send_upload(
     server: Callable[[], HttpTransport], path: Path, progress: ProgressCallback
 ) -> Upload:
-    """``server`` is called again after an outage, because the server may have moved.
+    """Upload a folder or a file.
+
+    ``server`` is called again after an outage, because the server may have moved.
 
     Raises BadInput, ServerDown, ApiError, OSError.
     """

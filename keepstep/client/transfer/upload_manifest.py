@@ -38,7 +38,10 @@ FileSpan = tuple[str, int, int]  # path, offset, length
 
 @dataclass(frozen=True)
 class UploadManifest:
-    """``files``: sizes in bytes by relative path. ``parts``: their checksums, in order."""
+    """The list of an upload's files and parts.
+
+    ``files``: sizes in bytes by relative path. ``parts``: their checksums, in order.
+    """
 
     files: dict[str, int]
     part_bytes: int
@@ -46,7 +49,10 @@ class UploadManifest:
 
     @classmethod
     def parse(cls, data: bytes) -> UploadManifest:
-        """Raises ValueError. Only the server and the nodes parse, so this may need Python 3.11."""
+        """Parse and validate a manifest.
+
+        Raises ValueError. Only the server and the nodes parse, so this may need Python 3.11.
+        """
         found = cls(**_ManifestReader(data).read_fields())
         if not (found.files and 0 < found.part_bytes <= PART_BYTES):
             raise ValueError(_SHAPE)

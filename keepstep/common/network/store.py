@@ -38,7 +38,7 @@ def open_store(environment: RankConfig) -> KeyValueStore | None:
 
 
 class ServedStore:
-    """Rank 0's side. A thread serves the values until the process ends."""
+    """Rank 0's side of the store. A thread serves the values until the process ends."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._lines: list[bytes] = []
@@ -68,7 +68,7 @@ class ServedStore:
 
 
 class RemoteStore:
-    """The side of all other ranks."""
+    """Reads rank 0's store from another rank."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._address = address

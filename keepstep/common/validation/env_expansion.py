@@ -31,7 +31,9 @@ def escape_dollars(text: str) -> str:
 
 
 class VariableExpansion:
-    """``values``: the job's variables, expanded with each other and with ``base``.
+    """Expands ``$NAME`` in a job's variables.
+
+    ``values``: the job's variables, expanded with each other and with ``base``.
 
     ``problems``: a sentence for users, by variable.
     """

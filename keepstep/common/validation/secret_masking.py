@@ -136,7 +136,7 @@ class StreamMasker:
 
 
 class EchoStreamMasker(StreamMasker):
-    """For a terminal, where a typed key must appear at once.
+    """Masks the stream of a terminal, where a typed key must appear at once.
 
     It holds back the start of a secret only from MIN_BYTES on.
     """

@@ -85,7 +85,7 @@ class ValueWatch:
 
 
 class OpaqueWatch(ValueWatch):
-    """We can neither see nor set its state, such as the position of an iterator."""
+    """Stands for a value whose state we can neither see nor set, such as an iterator's position."""
 
     def changed(self) -> bool:
         return True
@@ -122,7 +122,7 @@ class _ArrayWatch(ValueWatch):
 
 
 class _TensorWatch(ValueWatch):
-    """torch counts the writes to a tensor.
+    """Watches a tensor through torch's count of its writes.
 
     The sample finds those through ``.data``, which it does not count.
     """
@@ -166,7 +166,7 @@ class _TensorWatch(ValueWatch):
 
 
 class _StatefulWatch(ValueWatch):
-    """A random generator, or an object with a ``state_dict``.
+    """Watches a random generator, or an object with a ``state_dict``.
 
     The latter may be large, so it is saved without a comparison.
     """
@@ -186,7 +186,7 @@ class _StatefulWatch(ValueWatch):
 
 
 class _VariablesWatch(ValueWatch):
-    """A Keras object.
+    """Watches a Keras object.
 
     Its variables can only be read whole, so we compare the small ones, and the smallest of the
     others.
@@ -312,9 +312,9 @@ class FieldsWatch(ValueWatch):
 
     @property
     def by_field(self) -> bool:
-        """False once a container has gained, lost or moved items.
+        """Whether the fields are still saved one by one.
 
-        It is saved whole from then on.
+        False once a container has gained, lost or moved items. It is saved whole from then on.
         """
         if isinstance(self.value, dict | list):
             return not self.dirty and list(self.fields()) == list(self.watches)

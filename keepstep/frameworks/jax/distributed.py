@@ -227,7 +227,7 @@ def _exit_if_failed() -> None:
 
 
 class CoordinationStore:
-    """A ``Store`` in the coordination service of JAX, which runs in rank 0."""
+    """A ``KeyValueStore`` in the coordination service of JAX, which runs in rank 0."""
 
     def set(self, key: str, value: str) -> None:
         self._client().key_value_set(key, value, allow_overwrite=True)

@@ -23,7 +23,9 @@ from keepstep.state.hyperparameters import (
 
 
 class JaxHyperparameters(PartHyperparameters):
-    """``leaves_of`` returns the leaves of a part by path.
+    """Applies changed hyperparameters to restored Optax state.
+
+    ``leaves_of`` returns the leaves of a part by path.
 
     ``with_leaves(name, part, nodes)`` returns the part with some replaced.
     """

@@ -20,9 +20,10 @@ PARAMETERS = ("params", "parameters")
 
 
 def gradient_bytes(trees: Mapping[str, Any]) -> int | None:
-    """JAX marks no array as trainable.
+    """Return the size of the trainable arrays.
 
-    So count those for which Optax keeps a moment, or else those that the script calls parameters.
+    JAX marks no array as trainable. So count those for which Optax keeps a moment, or else those
+    that the script calls parameters.
     """
     found = [
         moment

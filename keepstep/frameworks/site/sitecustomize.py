@@ -27,11 +27,11 @@ PATH_LINE = (
 
 
 class LibraryHook:
-    """``target``: a module to import.
+    """A hook to run after a library's import.
 
-    After a colon may follow its function that takes the library's module.
-    ``purpose``: a phrase that can follow "KeepStep cannot". ``trains``: for a hook that adds a
-    callback, "Class.method" in the module.
+    ``target``: a module to import. After a colon may follow its function that takes the library's
+    module. ``purpose``: a phrase that can follow "KeepStep cannot". ``trains``: for a hook that
+    adds a callback, "Class.method" in the module.
     """
 
     def __init__(self, target: str, purpose: str = "add its callback", trains: str = "") -> None:

@@ -27,7 +27,10 @@ RATE = "learning_rate"
 
 
 class KerasHyperparameters(PartHyperparameters):
-    """``optimizer_of`` returns the optimizer of a part, or None."""
+    """Applies a changed learning rate to restored Keras optimizers.
+
+    ``optimizer_of`` returns the optimizer of a part, or None.
+    """
 
     def __init__(self, parts: Mapping[str, Any], optimizer_of: Callable[[Any], Any]) -> None:
         super().__init__(parts)

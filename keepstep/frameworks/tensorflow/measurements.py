@@ -20,7 +20,9 @@ _ONLY_WAITS = re.compile(r"\w*(Recv|PartitionedCall|While|If|Case)")  # for othe
 
 
 def gradient_bytes(parts: Collection[Any], optimizers: int) -> int | None:
-    """Return None if there are more models than optimizers, because one may be a teacher or an
+    """Return the size of the trainable variables.
+
+    Return None if there are more models than optimizers, because one may be a teacher or an
     average.
     """
     models = [

@@ -83,7 +83,9 @@ def _fits_of(run: Run) -> _StageFits:
 
 
 class KeepStep(legacy_keras.DualKerasCallback):
-    """``model.fit(data.dataset(), callbacks=[KeepStep(run, data=data)])``.
+    """The Keras callback that saves and restores training.
+
+    ``model.fit(data.dataset(), callbacks=[KeepStep(run, data=data)])``.
 
     ``parts`` are restored with the model, unless the script calls ``run.restore`` itself. Training
     resumes at the next batch. With ``keepstep.data.Batches`` among the parts, a restart reads no

@@ -12,9 +12,9 @@ from typing import Any
 
 @dataclass
 class FitCall:
-    """``package`` is keras or tf_keras.
+    """One call of Keras's ``fit``.
 
-    ``arguments`` has all of them by name, except for the model.
+    ``package`` is keras or tf_keras. ``arguments`` has all of them by name, except for the model.
     """
 
     package: Any

@@ -49,7 +49,10 @@ _UNKNOWN = (
 
 
 class FitInput:
-    """``arguments`` are those of ``fit``. ``is_legacy``: the model is one of tf_keras."""
+    """The training data of a ``fit``, and whether a restart gets it in the same order.
+
+    ``arguments`` are those of ``fit``. ``is_legacy``: the model is one of tf_keras.
+    """
 
     def __init__(self, arguments: dict[str, Any], is_legacy: bool) -> None:
         self._x = arguments.get("x")

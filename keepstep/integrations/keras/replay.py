@@ -34,7 +34,7 @@ class FitPosition:
 
 
 class ReplayCallback(DualKerasCallback):
-    """Takes the place of the training step and of all callbacks, until it has arrived."""
+    """Replaces the training step and all callbacks until the fit reaches its saved position."""
 
     def __init__(self, arrive: Callable[[], None], creates_variables: bool) -> None:
         super().__init__()

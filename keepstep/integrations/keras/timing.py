@@ -26,6 +26,8 @@ READ_S = 0.25  # reading the variable costs too much for every short step
 
 
 class FetchTimer:
+    """Measures how long training steps wait for their dataset."""
+
     def __init__(self) -> None:
         self._total: Any = None  # seconds; None if this TensorFlow cannot be measured
         self._models: WeakSet[Any] = WeakSet()  # whose graphs have timestamps

@@ -39,7 +39,10 @@ class CallbackState:
 
 
 class WeightAveragingState(CallbackState):
-    """Lightning averages all buffers, also those that are in no ``state_dict``."""
+    """Saves a callback's averaged models.
+
+    Lightning averages all buffers, also those that are in no ``state_dict``.
+    """
 
     def _tensors(self) -> list[torch.Tensor]:
         averages = [
@@ -61,9 +64,10 @@ class WeightAveragingState(CallbackState):
 
 
 class StochasticAveragingState(CallbackState):
-    """The callback swaps the scheduler in one epoch.
+    """Saves the callback for stochastic weight averaging.
 
-    It may also add a last epoch for batch norm, which is a single step.
+    It swaps the scheduler in one epoch. It may also add a last epoch for batch norm, which is a
+    single step.
     """
 
     def save(self) -> dict[str, Any]:
@@ -108,7 +112,7 @@ class StochasticAveragingState(CallbackState):
 
 
 class FinetuningState(CallbackState):
-    """The callback adds parameters to the optimizers."""
+    """Saves a fine-tuning callback, which adds parameters to the optimizers."""
 
     def __init__(self, trainer: Any, callback: Any) -> None:
         super().__init__(trainer, callback)

@@ -26,7 +26,9 @@ except Exception as error:  # it needs far more of torch than the fallback does
 
 
 class KeepStep(*callback_bases()):  # type: ignore[misc]
-    """``Trainer(callbacks=[KeepStep()])``.
+    """The Lightning callback that saves and restores training.
+
+    ``Trainer(callbacks=[KeepStep()])``.
 
     ``parts`` are further objects to save, as in ``run.restore``. Does nothing outside a job.
     """

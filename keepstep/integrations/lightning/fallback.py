@@ -149,7 +149,7 @@ class CheckpointFit:
             self._trainer._checkpoint_connector.restore(self._resumed.path)
 
     def note_logs(self) -> None:
-        """Call it between batches.
+        """Record the log positions for the recent checkpoints. Call it between batches.
 
         Lightning logs a step or an epoch only after it has written its checkpoint.
         """

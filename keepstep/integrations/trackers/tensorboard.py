@@ -22,7 +22,7 @@ _writers: WeakSet[Any] = WeakSet()
 
 
 def hook_writer(module: Any) -> None:
-    """For the SummaryWriter of PyTorch and of tensorboardX."""
+    """Make the SummaryWriter of PyTorch or tensorboardX keep its folder across restarts."""
     WRITER_FOLDER.wrap(module.SummaryWriter, __init__=_create_writer)
 
 
@@ -66,7 +66,7 @@ def _choose_folder(begin: Any, callback: Any, args: Any, *others: Any, **options
 
 
 def hook_lightning(module: Any) -> None:
-    """For the loggers of Lightning and of Fabric."""
+    """Make the TensorBoardLogger of Lightning or Fabric keep its version across restarts."""
     LOGGER_VERSION.wrap(module.TensorBoardLogger, _get_next_version=_choose_version)
 
 

@@ -96,7 +96,7 @@ def name_by_class(objects: Iterable[Any]) -> dict[str, Any]:
 
 
 class _ShardedWatcher(WatchFactory):
-    """Also watches the shards of models that FSDP or DeepSpeed has wrapped."""
+    """Creates watches, also for the shards of models that FSDP or DeepSpeed has wrapped."""
 
     def watch_sharded(self, model: Any, depth: int) -> ValueWatch:
         # It imports torch.

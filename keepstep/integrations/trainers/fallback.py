@@ -53,7 +53,10 @@ class StepDownRecord:
 
 
 class StepDownHandler:
-    """For one call of ``fit`` or ``train``. ``key`` names it across restarts."""
+    """Lets one call of ``fit`` or ``train`` give up its snapshots.
+
+    ``key`` names the call across restarts.
+    """
 
     def __init__(self, hyperparameters: HyperparameterHashes | None = None) -> None:
         self.hyperparameters = given = hyperparameters or HyperparameterHashes()
@@ -134,19 +137,19 @@ class StepDownHandler:
         return True
 
     def announce(self, report: ProtectionReport) -> None:
-        """See ``step_down``."""
+        """Announce that this training runs without snapshots. See ``step_down``."""
         step_down(report, has_abandoned=self.has_abandoned)
 
 
 def note_own_resume() -> None:
-    """Call it when a training without snapshots resumes."""
+    """Record that a training without snapshots resumes at this place in the script."""
     _resumed_places.add(find_caller().key.place)
 
 
 def warn_if_place_resumed() -> None:
-    """Call it when a training begins.
+    """Warn if an earlier training has resumed at this place in the script.
 
-    If an earlier one has resumed at its place, that may have been another trial of a search.
+    That may have been another trial of a search. Call it when a training begins.
     """
     if not _resumed_places:
         return

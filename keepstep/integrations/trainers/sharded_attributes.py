@@ -37,7 +37,9 @@ SHARDS = "shards()"  # key beside the modules
 
 
 def watch_sharded(model: Any, watcher: WatchFactory, depth: int) -> ValueWatch:
-    """An engine that trains cannot be saved in this way, because its optimizer has the real
+    """Return the watch for a sharded model.
+
+    An engine that trains cannot be saved in this way, because its optimizer has the real
     weights.
     """
     if watcher.known.reference(unwrap_module(model)):
@@ -53,7 +55,7 @@ def watch_sharded(model: Any, watcher: WatchFactory, depth: int) -> ValueWatch:
 
 
 class _ShardedModelWatch(FieldsWatch):
-    """Its fields are its shards, and all of its modules by name."""
+    """Watches a sharded model. Its fields are its shards, and all of its modules by name."""
 
     def __init__(self, value: Any, watcher: WatchFactory, depth: int) -> None:
         ValueWatch.__init__(self, value)

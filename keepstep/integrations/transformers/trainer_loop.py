@@ -32,6 +32,8 @@ class LoopPosition:
 
 
 class LoopListener(Protocol):
+    """What a ``TrainerLoop`` calls as training proceeds."""
+
     def begin(self) -> None:
         """Restore the state and the loop's ``position``, or ``release`` the loop.
 

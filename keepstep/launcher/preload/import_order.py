@@ -30,9 +30,10 @@ def _variables() -> dict[str, str]:
 
 
 class ImportWatch:
-    """``reads``: the variables that each preloaded name has read.
+    """Notices variables that the program sets before it imports a preloaded library.
 
-    ``missed`` gets the variable and the imported name.
+    ``reads``: the variables that each preloaded name has read. ``missed`` gets the variable and the
+    imported name.
     """
 
     def __init__(

@@ -69,7 +69,7 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
 
 
 def read_error(path: Path) -> ErrorReport | None:
-    """Return None if there is no readable report."""
+    """Return the error report at ``path``, or None if there is no readable one."""
     try:
         report: ErrorReport = read_rank_json(path, ErrorReport)
     except (OSError, ValueError):

@@ -43,14 +43,20 @@ class FingerprintKind(StrEnum):
 
 
 class FingerprintKey(NamedTuple):
-    """``path`` starts with the name of a part, or with "metrics", "random" or "attached"."""
+    """Identifies a fingerprint within a state.
+
+    ``path`` starts with the name of a part, or with "metrics", "random" or "attached".
+    """
 
     path: str
     kind: FingerprintKind
 
 
 class ValueFingerprint(NamedTuple):
-    """``sketch`` is empty for DISCRETE. ``value``: as text, if there is only one."""
+    """The fingerprint of the values under one key.
+
+    ``sketch`` is empty for DISCRETE. ``value``: as text, if there is only one.
+    """
 
     digest: str
     sketch: Sequence[float]

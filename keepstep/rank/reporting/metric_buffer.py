@@ -44,7 +44,7 @@ WARNINGS = {
 
 
 class MetricBuffer:
-    """The rank's side.
+    """Writes a rank's metrics into the ring that its agent reads.
 
     ``warn`` takes a key and a text from WARNINGS. ``continues``: an earlier process of the rank has
     made steps.

@@ -30,7 +30,9 @@ MetricValues = Mapping[str, float | LateValue]
 
 
 class MetricPublisher:
-    """``nonfinite_since`` is the first step of the current series of non-finite reports, once there
+    """Publishes a rank's metrics on the status page.
+
+    ``nonfinite_since`` is the first step of the current series of non-finite reports, once there
     are PERSISTENT of them; else 0.
 
     It covers all steps only after ``settle``.

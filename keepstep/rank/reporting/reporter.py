@@ -24,7 +24,10 @@ from keepstep.reasons import EventReason
 
 
 class RankReporter:
-    """``status_page``, ``metrics`` and ``tracer`` are None outside a job."""
+    """Reports a rank's phase, steps, metrics and warnings.
+
+    ``status_page``, ``metrics`` and ``tracer`` are None outside a job.
+    """
 
     def __init__(self, environment: RankConfig) -> None:
         self._environment = environment

@@ -25,6 +25,8 @@ NO_PROFILER = (
 
 
 class StepTracer:
+    """Profiles a few steps when the agent asks for it."""
+
     def __init__(self, framework: FrameworkAdapter, status_page: StatusPage, folder: Path) -> None:
         self._framework = framework
         self._status_page = status_page

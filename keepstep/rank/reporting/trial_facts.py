@@ -26,7 +26,7 @@ COUNTED_STEPS = 16  # in which we count samples, after the first
 
 
 class TrialFactsLogger:
-    """``parts`` returns those of the current stage."""
+    """Collects and logs the ``TrialFacts``. ``parts`` returns those of the current stage."""
 
     def __init__(
         self, framework: FrameworkAdapter, world_size: int, parts: Callable[[], dict[str, Any]]

@@ -35,7 +35,10 @@ SHORTEST_TRIAL = 15  # steps
 
 
 class TrialTracer(StepTracer):
-    """``parts`` returns those of the current stage. ``job_steps``: finished before this process."""
+    """Collects a trial's facts, and measures communication that only a profile shows.
+
+    ``parts`` returns those of the current stage. ``job_steps``: finished before this process.
+    """
 
     def __init__(
         self,
@@ -65,7 +68,7 @@ class TrialTracer(StepTracer):
         self._share: float | None = None
 
     def step_times(self) -> list[float]:
-        """Stand in for ``Stopwatch.finish_step``. It comes before the step's snapshot."""
+        """Stand in for ``StepStopwatch.finish_step``. It comes before the step's snapshot."""
         self._finished += 1
         self._mark.close()
         if self._share is not None:

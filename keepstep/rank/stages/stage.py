@@ -94,7 +94,7 @@ class TrainingStage:
         self._parts: dict[str, Any] | None = None
         self._in_place: dict[str, Any] = {}  # plain parts that the script has never replaced
         self._originals = OriginalArrays({})
-        self._structure: dict[str, dict[str, Any]] = {}  # result of Adapter.structure
+        self._structure: dict[str, dict[str, Any]] = {}  # result of FrameworkAdapter.structure
         self._listeners: list[StepListener] = []
         self.settings = PartHyperparameters({})
         self.weights = WeightsWatch({})

@@ -16,7 +16,10 @@ COPIED_VALUES = 16
 
 
 class WeightsWatch:
-    """A ``StepListener``. It reads the counters that torch keeps of a tensor's changes."""
+    """A ``StepListener`` that notices changes to a torch model after a step.
+
+    It reads the counters that torch keeps of a tensor's changes.
+    """
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
         kind = sys.modules["torch"].nn.Module if "torch" in sys.modules else ()

@@ -31,7 +31,7 @@ HEAD_START_S = 0.001
 
 
 class CopyThread(threading.Thread):
-    """Runs one flight after another.
+    """Runs one background copy (a flight) after another.
 
     Starting a thread for each would stall training until that thread has had a core and the GIL.
     Raises RuntimeError if the process has no memory for it.
@@ -62,7 +62,9 @@ class CopyThread(threading.Thread):
 
 
 class AsyncCopy:
-    """Create it on the training thread, under ``no_grad``.
+    """The background copy of one snapshot.
+
+    Create it on the training thread, under ``no_grad``.
 
     Raises RuntimeError if the device has no memory for it. The thread calls ``commit`` for a good
     copy. Otherwise it sets ``changed`` to the path of a tensor, or ``error``. ``stall_s`` is the

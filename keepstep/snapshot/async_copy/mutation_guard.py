@@ -19,7 +19,7 @@ CLONED_BYTES = (1 << 20, 256 << 20)  # always allowed, and never exceeded
 
 
 class OptimizerTensors(NamedTuple):
-    """Plain ``tensors`` with their ``addresses``.
+    """The plain ``tensors`` that only an update should change, with their ``addresses``.
 
     The owner of each is the parameter or moment that it is, or that it is inside of.
     """

@@ -34,7 +34,9 @@ COMPILED = "_orig_mod"  # torch.compile puts this into the names of a compiled s
 
 @dataclass
 class ShardJoiner:
-    """``rank``: take the values that are not sharded only from this rank.
+    """Joins what the ranks saved of a part into one tree.
+
+    ``rank``: take the values that are not sharded only from this rank.
 
     ``differing`` collects the names whose values differ between
     ranks, and ``subclasses`` those of tensor subclasses. ``digest`` returns a checksum of a piece.

@@ -40,7 +40,7 @@ class FileExtent:
 
 
 class CheckpointContents:
-    """The shared part is the same for every ``rank``.
+    """Reads a checkpoint's trees and arrays. The shared part is the same for every ``rank``.
 
     Threads may share this object. All methods raise StateError and OSError.
     """

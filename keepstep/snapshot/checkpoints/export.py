@@ -96,7 +96,10 @@ def _find_own_uid(folder: Path) -> int:
 
 
 def export_tree(tree: Any, read: ArrayReader, target: Path, format: str) -> None:
-    """``tree`` is a LoraAdapter for the format peft. Raises StateError, OSError."""
+    """Write a tree to ``target`` in an export format.
+
+    ``tree`` is a LoraAdapter for the format peft. Raises StateError, OSError.
+    """
     with make_scratch_folder(target) as scratch:
         WRITERS[format](tree, read, scratch / "result")
         os.replace(scratch / "result", target)

@@ -277,7 +277,7 @@ def view_slot(header: SlotHeader, data: memoryview) -> SlotView:
 
 
 def read_header(path: Path) -> SlotHeader | None:
-    """Return None if the slot does not exist or has another format."""
+    """Return a slot's header, or None if the slot does not exist or has another format."""
     try:
         fd = os.open(path, os.O_RDONLY)
     except FileNotFoundError:

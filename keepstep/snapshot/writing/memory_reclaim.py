@@ -31,9 +31,9 @@ _waits: list[tuple[float, float]] = []  # start and duration
 
 
 def reclaim_memory(shm: Path, wanted: float) -> int:
-    """Return ``free_bytes``.
+    """Ask the copy holders for memory if fewer than ``wanted`` bytes are free.
 
-    If these are fewer than ``wanted``, let copies give way first. Raises OSError.
+    Return ``free_bytes`` afterward. Raises OSError.
     """
     free = free_bytes(shm)
     if free >= wanted:

@@ -148,7 +148,7 @@ class SlotFile:
 
     @property
     def copiers(self) -> tuple[ArrayCopier, ArrayCopier]:
-        """Those of the shared and the own part, after ``reserve``."""
+        """The copiers of the shared and the own part, after ``reserve``."""
         assert self._copiers is not None
         return self._copiers
 

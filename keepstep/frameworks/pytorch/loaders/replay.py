@@ -275,7 +275,10 @@ class DataPosition:
         return zlib.crc32(repr([values.tolist() for values in self._sample]).encode())
 
     def state_dict(self, has_ended: bool = False) -> dict[str, Any]:
-        """``has_ended``: the epoch is over, although ``taken`` is not 0 yet."""
+        """Return the position for a snapshot.
+
+        ``has_ended``: the epoch is over, although ``taken`` is not 0 yet.
+        """
         taken = 0 if has_ended else self.taken
         stream = {
             "anchor": self._anchor(),

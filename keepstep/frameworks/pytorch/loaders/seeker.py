@@ -75,7 +75,7 @@ def find_persistent_dataset(loader: Any) -> Any:
 
 
 class LoaderSeeker:
-    """The anchors of one epoch."""
+    """Starts a loader at a given batch, with the anchors of one epoch."""
 
     def __init__(self, anchor: SeekAnchor | None = None, is_imported: bool = False) -> None:
         self._anchors = [anchor] if anchor else []

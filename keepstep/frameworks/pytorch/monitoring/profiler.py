@@ -22,7 +22,7 @@ _script_profilers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDict
 
 
 class _OurProfiler(torch.profiler.profile):  # type: ignore[misc]
-    """Has its own type, so that we never mistake an earlier one for the script's."""
+    """KeepStep's profiler, with its own type so that we never mistake one for the script's."""
 
 
 @contextmanager

@@ -32,7 +32,10 @@ def is_data_parallel(parts: dict[str, Any]) -> bool:
 
 
 def gradient_bytes(parts: dict[str, Any]) -> int | None:
-    """Return None if this rank may know only a part of the model, as in a pipeline."""
+    """Return the size of the trainable parameters.
+
+    Return None if this rank may know only a part of the model, as in a pipeline.
+    """
     models = [part for part in parts.values() if isinstance(part, torch.nn.Module)]
     updated = {
         id(param): param

@@ -118,7 +118,7 @@ class _StepCounter:
         self._initial: InitialWeights | None = None
 
     def enter(self, optimizer: Optimizer) -> None:
-        """Raises ProtectionTooLow."""
+        """Note that an optimizer's update begins. Raises ProtectionTooLow."""
         is_outermost = not self._has_entered
         self._has_entered = True
         if (
@@ -314,17 +314,20 @@ class _StepPublisher:
 
 
 class InitialWeights:
-    """Create it before the update, and call ``describe`` after it. Both wait for the GPU."""
+    """Samples the weights before the first update.
+
+    Create it before the update, and call ``describe`` after it. Both wait for the GPU.
+    """
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._has_optimizer_state = any(optimizer.state.values())
         self._samples = _sample_weights(optimizer)
 
     def describe(self, optimizer: Optimizer) -> FirstUpdate:
-        """A script without a seed still begins with the same constant parameters, such as those of
-        norms.
+        """Return the fingerprints of the initial weights, and whether the optimizer had state.
 
-        So these get their own hash.
+        A script without a seed still begins with the same constant parameters, such as those of
+        norms. So these get their own hash.
         """
         constants = {
             index: sample

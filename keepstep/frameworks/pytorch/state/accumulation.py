@@ -100,7 +100,7 @@ class AccumulationTracker:
         self._scaled = [scaler._per_optimizer_states for scaler in self._scalers]
 
     def release_optimizers(self) -> None:
-        """Hold none until the next ``begin``."""
+        """Drop all references to optimizers until the next ``begin``."""
         self._is_recording = False
         self._stepped = {}
         self._stepping = {}

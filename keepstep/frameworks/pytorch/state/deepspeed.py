@@ -70,7 +70,7 @@ def is_replicated(engine: Any) -> bool:
 
 
 def find_engine_state(part: Any) -> DeepSpeedState | None:
-    """Return None unless the part is an engine that trains. Raises StateError."""
+    """Return the state of an engine that trains; None for any other part. Raises StateError."""
     engine = unwrap_compiled(part)
     if not is_engine(engine):
         return None
@@ -129,7 +129,9 @@ class ForwardPassWatch:
 
 
 class DeepSpeedState:
-    """``optimizers`` has all objects that a script may know as the engine's optimizer.
+    """Saves and restores what a DeepSpeed engine holds besides its module.
+
+    ``optimizers`` has all objects that a script may know as the engine's optimizer.
 
     Raises StateError.
     """

@@ -131,7 +131,7 @@ class FlatModule:
         }
 
     def load(self, state: dict[str, Any]) -> None:
-        """Raises StateError naming the tensor."""
+        """Restore the module in place. Raises StateError naming the tensor."""
         self.drop_gathered()
         live = self.contents()
         modules = dict(_iter_named_modules(self._module))

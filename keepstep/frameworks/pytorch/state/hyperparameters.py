@@ -61,7 +61,10 @@ _DERIVED = frozenset(
 
 
 class TorchHyperparameters(PartHyperparameters):
-    """Also finds optimizers and schedulers that are attributes of a part."""
+    """Applies changed hyperparameters to restored optimizers and schedulers.
+
+    It also finds those that are attributes of a part.
+    """
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
         super().__init__(parts)

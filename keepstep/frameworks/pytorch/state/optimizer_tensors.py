@@ -25,7 +25,10 @@ from keepstep.state.arrays import inner_tensors
 
 
 class OptimizerTensorFinder:
-    """It holds no tensor, because a script may replace any of them to free its memory."""
+    """Finds the tensors that only an optimizer's update should change.
+
+    It holds no tensor, because a script may replace any of them to free its memory.
+    """
 
     def __init__(self) -> None:
         # Addresses, and the users of their storages.
@@ -38,7 +41,7 @@ class OptimizerTensorFinder:
         parts: dict[str, Any],
         of_engines: Sequence[torch.Tensor] = (),
     ) -> OptimizerTensors | None:
-        """See ``FrameworkAdapter.steady``.
+        """Return the parameters and the optimizers' tensors. See ``FrameworkAdapter.steady``.
 
         Only DeepSpeed has aliases of the tensors ``of_engines``, and ``update_hooks`` announces its
         writes.

@@ -144,7 +144,7 @@ def unflatten_subclass(
 
 
 class _SettingsAllowlist(RestoreAllowlist):
-    """Also has the dataclasses and named tuples of a tensor's package.
+    """An allowlist that also has the dataclasses and named tuples of a tensor's package.
 
     Its code may take them as arguments and never name them.
     """

@@ -18,7 +18,9 @@ _read: WeakSet[Any] = WeakSet()  # modules of fully_shard whose state a snapshot
 
 
 def reshard_at_each_step(model: Any) -> None:
-    """Call it for each model that a snapshot may read.
+    """Register a model so that its gathered weights are freed at each step.
+
+    Call it for each model that a snapshot may read.
 
     Reading frees the weights that an evaluation has left gathered. If only some ranks took that
     snapshot, only they would gather again.

@@ -21,7 +21,7 @@ from keepstep.patches.pytorch import BACKGROUND_COPIES
 
 
 def announce_updates(gate: CopyGate) -> contextlib.ExitStack | None:
-    """See ``FrameworkAdapter.announce``."""
+    """Install hooks that call ``gate`` before tensors change. See ``FrameworkAdapter.announce``."""
     with contextlib.ExitStack() as hooks:
         BACKGROUND_COPIES.attempt(
             lambda: [hooks.enter_context(hook) for hook in _install_hooks(gate)]
