@@ -1,7 +1,7 @@
 """The checkpoints of a job in storage: list, verify, stage into a node's memory, remove.
 
-- If a checkpoint cannot be used, we return a Problem. It says whether the data is damaged or
-  something else is wrong.
+- If a checkpoint cannot be used, we return a CheckpointProblem. It says whether the data is
+  damaged or something else is wrong.
 - A staged folder gets its final name only after all bytes are verified.
 - To remove a checkpoint, we delete its manifest first.
 """
@@ -84,7 +84,10 @@ class CheckpointRef:
 
     @property
     def finite(self) -> bool:
-        """See ``keepstep.snapshot.formats.checkpoint_format``."""
+        """Whether no rank had lasting NaN or infinite metrics.
+
+        See ``keepstep.snapshot.formats.checkpoint_format``.
+        """
         return self.record is None or self.record.finite
 
 
@@ -237,7 +240,7 @@ def find_committed_checkpoint(
 
 
 def classify_read_error(error: Exception) -> CheckpointProblem:
-    """Turn an error from reading a checkpoint into a Problem."""
+    """Turn an error from reading a checkpoint into a CheckpointProblem."""
     # In shared memory, where it was being copied to.
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
         return CheckpointProblem(RestoreRejection.NO_ROOM, f"shared memory is full: {error}")

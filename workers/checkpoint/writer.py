@@ -434,7 +434,7 @@ class _FileContent:
         yield self._index
 
     def entry(self, name: str, size: int, xxh3: str, node_index: int) -> FileEntry:
-        """Call it after the last chunk."""
+        """Return the file's entry for the manifest. Call it after the last chunk."""
         return FileEntry(
             name, size, xxh3, node_index, len(self._index), xxhash.xxh3_64_hexdigest(self._index)
         )

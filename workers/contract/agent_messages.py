@@ -329,8 +329,9 @@ class AgentStatus:
 
 @dataclass(frozen=True)
 class OutputsResult:
-    """``problem``: why the outputs of ``generation`` are not stored; ``kind``: who is to blame for
-    it.
+    """The result of storing a job's outputs.
+
+    ``problem``: why the outputs of ``generation`` are not stored; ``kind``: who is to blame for it.
     """
 
     generation: int
@@ -432,8 +433,10 @@ class CatalogEntry:
 
 @dataclass(frozen=True)
 class RestoreTestResult:
-    """``problem``: why a restart from this checkpoint would fail; ``damaged``: because of wrong
-    bytes; ``compared``: the result was compared with the snapshot.
+    """The result of a restore test.
+
+    ``problem``: why a restart from this checkpoint would fail; ``damaged``: because of wrong bytes;
+    ``compared``: the result was compared with the snapshot.
     """
 
     seconds: float

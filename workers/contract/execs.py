@@ -20,7 +20,10 @@ class Terminal:
 
 @dataclass(frozen=True)
 class ExecOrder:
-    """``command`` is empty for a shell. ``token`` names the exec on its node."""
+    """A request to run a command beside a rank.
+
+    ``command`` is empty for a shell. ``token`` names the exec on its node.
+    """
 
     token: str
     rank: int
@@ -31,8 +34,9 @@ class ExecOrder:
 
 @dataclass(frozen=True)
 class ExecInput:
-    """``offset``: bytes of input before ``data``.
+    """A piece of input for a running command.
 
+    ``offset``: bytes of input before ``data``.
     ``close``: the input ends after it. ``terminal``: a new window size.
     """
 

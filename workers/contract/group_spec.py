@@ -93,6 +93,8 @@ def grace_period(grace_s: float | Literal["auto"], ranks: Iterable[RankReport]) 
 
 @dataclass(frozen=True)
 class RuntimeSpec:
+    """The interpreter, packages and image that a job asks for."""
+
     python: str | None = None
     packages: tuple[str, ...] = ()
     requirements: str | None = None

@@ -58,7 +58,7 @@ class Condition:
 
 @dataclass(frozen=True)
 class GpuUsage:
-    """None: the GPU does not report this value."""
+    """A sample of one GPU's usage. None: the GPU does not report this value."""
 
     index: int
     name: str | None = None
@@ -72,8 +72,9 @@ class GpuUsage:
 
 @dataclass(frozen=True)
 class WarmPolicy:
-    """``frameworks``: those that may have warm launchers.
+    """Which frameworks a node keeps warm.
 
+    ``frameworks``: those that may have warm launchers.
     ``ahead``: idle nodes import them before a job asks.
     """
 
@@ -100,7 +101,7 @@ class WarmUsage:
 
 @dataclass(frozen=True)
 class Usage:
-    """The newest sample. None: unknown."""
+    """The newest sample of a node's usage. None: unknown."""
 
     cpu_percent: float | None = None
     memory_percent: float | None = None

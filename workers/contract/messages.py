@@ -204,7 +204,7 @@ class Origin:
 
     @property
     def source(self) -> str:
-        """For messages."""
+        """The job or URL that the checkpoint comes from, for messages."""
         return f"job {self.job_id}" if self.job_id else self.url
 
 
@@ -564,9 +564,10 @@ class GroupReport:
     schema: int = SCHEMA
 
     def without_history(self) -> GroupReport:
-        """An outdated state must not overwrite what the server knows.
+        """Return the report without steps, checkpoints, checks, incidents and protection.
 
-        The next attempt might repeat an old rollback, for example.
+        An outdated state must not overwrite what the server knows. The next attempt might repeat an
+        old rollback, for example.
         """
         without_steps = replace(
             self, step=None, best_step=None, resumed_step=None, checkpoint_step=None

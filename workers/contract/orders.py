@@ -81,7 +81,10 @@ class PrepareFiles(AgentOrder[tuple[str, ...] | None]):
 
     @property
     def uses_own_checkpoint(self) -> bool:
-        """Otherwise the script could load its older checkpoint over our state."""
+        """Whether the script may resume from its own checkpoint.
+
+        If it always did, it could load its older checkpoint over our state.
+        """
         return self.needs_arguments or not self.has_state
 
 

@@ -26,6 +26,8 @@ class StartKind(StrEnum):
 
 @dataclass(frozen=True)
 class StartHistory:
+    """How a job's newest generation began to train, and what earlier starts have shown."""
+
     generation: int = -1  # the newest one with ranks
     kind: StartKind | None = None  # of that generation; None until it trains
     # What the job had reached before it; 0: unknown; None: KeepStep saw no step.
@@ -94,6 +96,8 @@ class Rollback:
 
 @dataclass(frozen=True)
 class ProtectionState:
+    """What is known about a job's protection, starts and rollbacks."""
+
     report: ProtectionReport | None = None  # None until it is known
     has_stepped_down: bool = False  # its newest training has
     starts: StartHistory = StartHistory()

@@ -12,7 +12,10 @@ from collections.abc import Mapping
 
 
 class Secrets:
-    """``values``: environment variables for the ranks."""
+    """A job's secrets, whose ``repr`` shows only their names.
+
+    ``values``: environment variables for the ranks.
+    """
 
     __slots__ = ("values",)
 

@@ -12,7 +12,7 @@ Seconds = Annotated[float, ValueLimits(LATEST_TIME)]
 
 
 class Bucket(StrEnum):
-    """Every second in which a job holds nodes falls into exactly one bucket."""
+    """A use of time. Every second in which a job holds nodes falls into exactly one bucket."""
 
     PREPARING = "preparing"  # building the runtime, before the first ranks of an attempt
     STARTUP = "startup"  # agents, imports, the script's own setup, restoring

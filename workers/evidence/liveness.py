@@ -86,7 +86,9 @@ def _read_written_bytes(path: str) -> int:
 
 @dataclass
 class LivenessTracker:
-    """``shown`` is the last progress that the rank reported, ``printed`` the size of its output.
+    """Tracks when a rank last showed progress or activity.
+
+    ``shown`` is the last progress that the rank reported, ``printed`` the size of its output.
 
     Only changes matter.
     """
@@ -116,7 +118,10 @@ class LivenessTracker:
             self.progress_at = time.monotonic()
 
     def sample(self, pid: int, printed: object, activity: bool) -> None:
-        """Call this often while the process runs. ``activity``: also track output and CPU time."""
+        """Sample the process's signs of progress and its out-of-memory counters.
+
+        Call this often while the process runs. ``activity``: also track output and CPU time.
+        """
         now = time.monotonic()
         if now - self._sampled_at < SAMPLE_INTERVAL_S:
             return

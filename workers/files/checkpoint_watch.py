@@ -65,12 +65,12 @@ class CheckpointWatch:
         self._saving_since: float | None = None
 
     def note_progress(self) -> None:
-        """The script has made a step, so its checkpoint was whole."""
+        """Stop doubting the checkpoint: the script has made a step, so it was whole."""
         self.doubtful = None
         self.checkpoints.save(replace(self.checkpoints.record, suspect=None))
 
     def look(self, now: float, writing: OpenInodeLister, tick: TickCallback) -> None:
-        """Raises the errors of disk and storage."""
+        """Check the script's newest save. Raises the errors of disk and storage."""
         own = self.checkpoints
         with contextlib.suppress(Changed, FileNotFoundError):  # the script is saving
             found = own.list_all(tick)

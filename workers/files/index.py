@@ -54,7 +54,9 @@ class FileVersion:
 
 @dataclass
 class MirrorIndex:
-    """``unfinished``: paths whose newest content could not be copied in ``generation``, because a
+    """An index of the file versions in an object store.
+
+    ``unfinished``: paths whose newest content could not be copied in ``generation``, because a
     process was writing them.
     """
 
@@ -81,7 +83,7 @@ def files_folder(storage_url: str) -> RemoteFolder:
 
 
 def read_indexes(files: RemoteFolder) -> list[MirrorIndex]:
-    """Raises StateError if one is damaged, and the errors of storage."""
+    """Return all indexes. Raises StateError if one is damaged, and the errors of storage."""
     indexes = []
     for url, data in _read_texts(files, sys.maxsize):
         try:

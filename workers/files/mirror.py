@@ -74,7 +74,9 @@ _STATE = TypeAdapter(_MirrorState)
 
 
 class FileMirror:
-    """All methods block, and raise the errors of disk and storage.
+    """Syncs a node's ``work/`` and ``saved/`` with an object store.
+
+    All methods block, and raise the errors of disk and storage.
 
     ``say`` gets warnings for the user.
     """

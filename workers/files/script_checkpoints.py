@@ -66,6 +66,8 @@ _RECORD = TypeAdapter(_ResumeRecord)
 
 @dataclass
 class ResumeChoice:
+    """The checkpoint from which a script resumes, if any."""
+
     checkpoint: ScriptCheckpoint | None = None
     fallback: ScriptCheckpoint | None = None  # the one before, if ``checkpoint`` is doubtful
     # The newer ones, each with the reason.

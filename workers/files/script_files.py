@@ -40,7 +40,9 @@ GB = 1 << 30
 
 
 class ScriptFiles:
-    """``reaches_outside``: the job has our rights and our view of the machine, so it is not in a
+    """Names, lists and copies the files that a script writes.
+
+    ``reaches_outside``: the job has our rights and our view of the machine, so it is not in a
     container.
 
     Methods raise OSError.
@@ -76,7 +78,7 @@ class ScriptFiles:
             yield top + found.removeprefix(path), info
 
     def stat(self, name: str) -> os.stat_result | None:
-        """Return None if it is missing or behind a link."""
+        """Return the file's status; None if it is missing or behind a link."""
         with contextlib.suppress(Untrusted):
             folder, base = locate_file(*self._split(name))
             return folder.stat(base)
@@ -87,7 +89,7 @@ class ScriptFiles:
         return folder.open(base)
 
     def read(self, name: str, listed: os.stat_result, tick: TickCallback) -> Iterator[bytes]:
-        """Raises Changed too."""
+        """Yield a file in chunks. Raises Changed if it differs from when it was ``listed``."""
         return read_unchanged(*self._split(name), listed, tick)
 
     def read_prefix(self, name: str, size: int, tick: TickCallback) -> Iterator[bytes]:

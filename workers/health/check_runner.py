@@ -57,8 +57,9 @@ def checks_timeout_s(config: HealthConfig) -> float:
 
 
 class CheckRunner:
-    """``gpus``: those that checks may use, from ``idle_gpus``.
+    """Runs a node's active checks in child processes.
 
+    ``gpus``: those that checks may use, from ``idle_gpus``.
     ``failing``: checks whose data a recorded device corrupts.
 
     ``killed``: by check, the last process that took too long. Runners of a node share it, so that

@@ -40,7 +40,10 @@ _KINDS: dict[type, str] = {float: "a number", str: "text", bool: "true or false"
 
 
 class HealthFileError(ValueError):
-    """The message names the file, the field and what is allowed."""
+    """An operator's rules or recording cannot be used.
+
+    The message names the file, the field and what is allowed.
+    """
 
 
 def load_config(override: Path | None = None) -> HealthConfig:

@@ -42,6 +42,8 @@ def check_monitoring(gpus: int | None) -> str:
 
 
 class Inspector:
+    """Runs the checks of ``keepstep doctor`` on one node."""
+
     def __init__(self) -> None:
         self._listeners = ExitStack()
 

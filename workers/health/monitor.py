@@ -58,8 +58,9 @@ RETRY_S = 600.0  # from an import of a framework to the next
 
 @dataclass(frozen=True)
 class Answer:
-    """``number`` puts a monitor's answers in order.
+    """A monitor's health report, numbered and timestamped.
 
+    ``number`` puts a monitor's answers in order.
     ``node_time``: Unix seconds on the node's clock.
     """
 
@@ -69,8 +70,9 @@ class Answer:
 
 
 class NodeMonitor:
-    """``storage``: the installation's.
+    """Reports a node's health, and runs its active checks.
 
+    ``storage``: the installation's.
     ``memory``: from the last report of this node. Every ``now`` is the server's time. Thread-safe.
     """
 

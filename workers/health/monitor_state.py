@@ -11,8 +11,9 @@ from workers.health.tracking import ConditionOnset, HealthState
 
 @dataclass(frozen=True)
 class MonitorState:
-    """A recorded device has a state of its own, so that a drill neither hides nor erases a real
-    fault.
+    """The state that a monitor passes to its successor.
+
+    A recorded device has a state of its own, so that a drill neither hides nor erases a real fault.
     """
 
     real: HealthState = field(default_factory=HealthState)

@@ -44,7 +44,10 @@ class Frame:
 
 @dataclass(frozen=True)
 class Recording:
-    """``id`` changes whenever the file is written, which starts the playback over."""
+    """The frames of a recorded device.
+
+    ``id`` changes whenever the file is written, which starts the playback over.
+    """
 
     id: str
     frames: tuple[Frame, ...]

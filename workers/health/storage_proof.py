@@ -67,7 +67,7 @@ def respond(url: str, nonce: str) -> str | None:
 
 
 def respond_in_child(url: str, nonce: str) -> str | None:
-    """Like ``respond``, for a Ray worker that may become a job's agent.
+    """Run ``respond`` in a child process, for a Ray worker that may become a job's agent.
 
     It must keep neither the node's login nor a thread that hangs.
     """

@@ -40,8 +40,9 @@ class KernelLogLine:
 
 @dataclass(frozen=True)
 class HealthPoll:
-    """``reading`` has only the signals that were read this time.
+    """The result of polling a device once.
 
+    ``reading`` has only the signals that were read this time.
     ``unreadable``: signals whose probe fails. ``lines``: None if unread.
     """
 

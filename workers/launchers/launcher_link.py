@@ -63,7 +63,10 @@ def read_report(data: bytes) -> LauncherReport:
 
 
 class LauncherLink:
-    """``on_report`` gets each report, ``on_exit`` the launcher's exit code."""
+    """Starts a launcher, and exchanges orders and reports with it over a socket.
+
+    ``on_report`` gets each report, ``on_exit`` the launcher's exit code.
+    """
 
     def __init__(
         self, on_report: Callable[[LauncherReport], None], on_exit: Callable[[int], None]

@@ -82,7 +82,7 @@ class ImportMismatchError(WarmStartError):
 
 
 class _StillImportingError(WarmStartError):
-    """See LauncherImporting."""
+    """A warm launcher is still importing the job's libraries. See LauncherImporting."""
 
 
 def node_folder() -> Path:

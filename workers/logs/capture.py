@@ -45,7 +45,10 @@ def log_name(attempt: int, generation: int, rank: int) -> str:
 
 @dataclass(eq=False)
 class _RankStream:
-    """``lock`` guards the pipe and the queue. ``parts`` belongs to the writing thread."""
+    """One rank's output on its way from pipe to log.
+
+    ``lock`` guards the pipe and the queue. ``parts`` belongs to the writing thread.
+    """
 
     rank: int
     fd: int

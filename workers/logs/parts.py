@@ -27,7 +27,7 @@ def gap_mark(skipped: int) -> bytes:
 
 
 class LogParts:
-    """Opens its file at the first write.
+    """Writes and rotates one rank's log. Opens its file at the first write.
 
     Storage may hang, so use it only from a thread that may block.
     """

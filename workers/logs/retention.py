@@ -23,9 +23,10 @@ GONE = (
 
 
 class RetentionSchedule:
-    """``remove_old_logs`` looks at every generation.
+    """Decides when to run ``remove_old_logs``.
 
-    At each launch, it would make each recovery slower than the one before.
+    That looks at every generation. At each launch, it would make each recovery slower than the one
+    before.
     """
 
     def __init__(self) -> None:

@@ -67,7 +67,9 @@ class _SegmentSpan:
 
 
 class SegmentStore:
-    """All methods raise the errors of storage, and may hang with it.
+    """Writes, merges and reads the segments of a metric history.
+
+    All methods raise the errors of storage, and may hang with it.
 
     Empty ``names`` select all metrics.
 
@@ -212,7 +214,7 @@ class SegmentStore:
 
 
 class JobMetricReader:
-    """Reads like a ``SegmentStore``.
+    """Reads a job's metric history, like a ``SegmentStore``.
 
     Each curve comes from rank 0, or from the last rank if rank 0 lacks it.
     """

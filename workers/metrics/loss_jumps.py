@@ -35,7 +35,10 @@ SIGMAS = 5.0  # the loss must have fallen by this many times its recent spread
 
 @dataclass(frozen=True)
 class ResumePoint:
-    """``step``: training continued after it. ``earlier``: the same for earlier resumes."""
+    """Where a job has resumed.
+
+    ``step``: training continued after it. ``earlier``: the same for earlier resumes.
+    """
 
     step: int
     earlier: Sequence[int] = ()

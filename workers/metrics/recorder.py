@@ -89,7 +89,7 @@ class _MetricBufferReader:
 
 
 class MetricRecorder:
-    """``mask`` hides secrets in a name."""
+    """Copies a node's metric buffers to storage. ``mask`` hides secrets in a name."""
 
     def __init__(
         self,

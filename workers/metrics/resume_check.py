@@ -40,8 +40,10 @@ class _PendingResume:
 
 
 class LossJumpCheck:
-    """``warnings``: (the generation before the resume, text) for each resume at which a curve
-    jumped, oldest first.
+    """Warns if a loss jumps after a resume.
+
+    ``warnings``: (the generation before the resume, text) for each resume at which a curve jumped,
+    oldest first.
     """
 
     def __init__(self) -> None:

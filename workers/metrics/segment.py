@@ -46,7 +46,10 @@ class DamagedSegmentError(Exception):
 
 @dataclass(frozen=True)
 class SegmentContents:
-    """``levels``: how far each series was coarsened. ``last_step``: 0 if there are no points."""
+    """The series of a decoded segment.
+
+    ``levels``: how far each series was coarsened. ``last_step``: 0 if there are no points.
+    """
 
     series: dict[str, SeriesArray]
     levels: dict[str, int]

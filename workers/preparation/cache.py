@@ -61,7 +61,10 @@ class CacheEntry:
 
 
 class NodeCache:
-    """Safe to use from many processes and threads of one user. Methods raise OSError."""
+    """Keeps the folders that a node's jobs share, and evicts unused ones.
+
+    Safe to use from many processes and threads of one user. Methods raise OSError.
+    """
 
     def __init__(self, root: Path, limit_bytes: float) -> None:
         self.root = root
@@ -70,9 +73,9 @@ class NodeCache:
 
     @classmethod
     def of_this_node(cls) -> NodeCache:
-        """The default is not in the home folder, because locks and hard links need a local disk.
+        """Return the cache with this node's folder and size limit. Raises ValueError.
 
-        Raises ValueError.
+        The default is not in the home folder, because locks and hard links need a local disk.
         """
         text = os.environ.get(LIMIT) or str(DEFAULT_GB)
         with contextlib.suppress(ValueError):
@@ -231,7 +234,7 @@ def cache_root() -> Path:
 
 
 def default_cache_root() -> Path:
-    """Avoid /var/tmp if possible.
+    """Return the cache's default folder, outside /var/tmp if possible.
 
     Any user can write there, and build tools such as Cargo take settings from all folders above.
     """

@@ -51,8 +51,9 @@ _MISSING = re.compile(
 
 @dataclass(frozen=True)
 class ContainerEngine:
-    """``name``: one of ENGINES.
+    """Builds the command lines of Podman, Docker or Apptainer.
 
+    ``name``: one of ENGINES.
     ``options``: the operator's. ``user``: uid, gid and further groups. ``limits``: such as
     "nofile=1:2".
     """

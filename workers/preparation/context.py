@@ -49,8 +49,9 @@ class ChangedInput(UnusableJob):
 
 
 class PreparationContext:
-    """``env``: the node's variables, with the mark of the group.
+    """Holds the progress, log, time limit and cache folders of a job's preparation on one node.
 
+    ``env``: the node's variables, with the mark of the group.
     ``changed`` is called, from any thread, when ``doing`` has changed.
     """
 
@@ -158,7 +159,10 @@ class PreparationContext:
                     self._stored = log
 
     def check(self) -> None:
-        """Raises CannotPrepare after ``close``, UnusableJob at the time limit."""
+        """Stop a preparation that must not continue.
+
+        Raises CannotPrepare after ``close``, UnusableJob at the time limit.
+        """
         if self._closed:
             raise CannotPrepare("the job has left this node")
         if time.monotonic() > self._deadline:

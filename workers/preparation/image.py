@@ -77,13 +77,13 @@ search_path, dict(os.environ)], result)
 
 @dataclass(frozen=True)
 class ImagePython(BaseInterpreter):
-    """The node cannot see its files.
+    """The Python in a job's image. The node cannot see its files.
 
     ``described``: the folder of the cache that stands in for them. Its name covers the image's
     content.
 
     ``prefix``: runs the rest of the line in a new container. ``env``, ``hidden``, ``container``:
-    see ``Runtime``.
+    see ``PreparedRuntime``.
     """
 
     described: Path

@@ -29,8 +29,9 @@ SIF_HEADER_BYTES = 1 << 16  # it has a random id for each build, and the size an
 
 @dataclass(frozen=True)
 class ImagePin:
-    """``name``: as in the spec.
+    """The exact image that all nodes and attempts of a job use.
 
+    ``name``: as in the spec.
     ``id``: of its content. ``digests``: references by which a registry may have that content.
     """
 

@@ -9,7 +9,7 @@ InputListing = dict[str, tuple[int, str]]  # bytes and version, by relative path
 
 
 def encode_listing(listing: InputListing) -> bytes:
-    """Equal listings give equal bytes."""
+    """Return the listing as gzipped JSON. Equal listings give equal bytes."""
     return gzip.compress(json.dumps(listing, sort_keys=True).encode(), compresslevel=1, mtime=0)
 
 

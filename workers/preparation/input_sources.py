@@ -49,6 +49,8 @@ S3_OPTIONS = {
 
 
 class InputSource(Protocol):
+    """Lists and copies the files of one input."""
+
     in_place: Path | None  # the folder or file that ranks read directly; None: it is copied
 
     def listing(self) -> InputListing:
@@ -62,7 +64,7 @@ class InputSource(Protocol):
 
 
 def open_input_source(given: InputSpec, env: Mapping[str, str]) -> InputSource:
-    """``env``: the job's variables and secrets."""
+    """Return the source for an input. ``env``: the job's variables and secrets."""
     if given.kind == "upload":
         return _UploadSource(given.url)
     if given.kind == "output":

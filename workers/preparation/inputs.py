@@ -64,7 +64,10 @@ SHOW_S = 5.0  # between reports of progress
 
 
 def prepare_inputs(preparation: PreparationContext, is_first: bool) -> None:
-    """``is_first``: of the nodes. Raises CannotPrepare, and OSError if a disk is full."""
+    """Make the job's inputs appear under inputs/NAME.
+
+    ``is_first``: this is the first node. Raises CannotPrepare, and OSError if a disk is full.
+    """
     for given in preparation.spec.inputs:
         try:
             _prepare(preparation, given, preparation.work / FOLDER / given.name, is_first)

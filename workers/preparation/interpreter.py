@@ -54,8 +54,9 @@ print(repr([list(sys.version_info[:3]), sites, frameworks]).replace("'", '"'))
 
 @dataclass(frozen=True)
 class BaseInterpreter:
-    """``sites``: its folders of packages, in the order of its path.
+    """The Python on which a job's environment builds.
 
+    ``sites``: its folders of packages, in the order of its path.
     ``frameworks``: the FRAMEWORK_MODULES that it can import.
     """
 
@@ -74,7 +75,7 @@ class BaseInterpreter:
         return "".join(f"import site; site.addsitedir({place!r})\n" for place in self.sites)
 
     def has_version(self, wanted: str) -> bool:
-        """``wanted``: such as "3.12" or "3.12.4"."""
+        """Return whether its version matches ``wanted``, such as "3.12" or "3.12.4"."""
         return f"{'.'.join(map(str, self.version))}.".startswith(f"{wanted}.")
 
     def listing(self) -> list[str]:

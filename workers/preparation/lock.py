@@ -24,8 +24,9 @@ LockedPackage = dict[str, Any]
 
 @dataclass(frozen=True)
 class PackageLock:
-    """``python``: such as "3.12".
+    """The exact packages of a job's environment.
 
+    ``python``: such as "3.12".
     ``inherited``: versions of the packages that the interpreter must already have, by name.
 
     ``sources``: the paths of the job's code that the environment is made from. ``sources_sha256``:
@@ -44,7 +45,7 @@ class PackageLock:
 
     @classmethod
     def parse(cls, text: str) -> PackageLock:
-        """Raises ValueError."""
+        """Parse a ``pylock.toml`` that KeepStep wrote. Raises ValueError."""
         try:
             whole = tomllib.loads(text)
             return cls(packages=whole.get("packages", []), **whole["tool"]["keepstep"])
@@ -53,7 +54,7 @@ class PackageLock:
 
     @property
     def versions(self) -> dict[str, str]:
-        """Of its own and the inherited packages. A folder has an empty one."""
+        """The versions of its own and the inherited packages. A folder has an empty one."""
         return self.inherited | {
             package["name"]: package.get("version", "") for package in self.packages
         }

@@ -22,8 +22,9 @@ _PYPI = "https://pypi.org/simple"
 
 @dataclass
 class JobRequirements:
-    """``lines``: for uv.
+    """The packages that a job asks for.
 
+    ``lines``: for uv.
     ``names``: of the packages. ``hashes``: the SHA-256 that the user allows, by name. ``indexes``:
     URLs with a login in a variable. ``env``: more variables for uv.
     """
@@ -49,7 +50,10 @@ class JobRequirements:
 def collect_requirements(
     runtime: RuntimeSpec, uv: UvRunner, interpreter: BaseInterpreter, code: Path
 ) -> JobRequirements:
-    """``code``: a copy of the job's code. Raises CannotPrepare."""
+    """Collect requirements from the job's spec, uv project and requirements file.
+
+    ``code``: a copy of the job's code. Raises CannotPrepare.
+    """
     wanted = JobRequirements(
         [
             *runtime.packages,

@@ -12,8 +12,9 @@ from keepstep.launcher.container import ContainerCommand
 
 @dataclass(frozen=True)
 class PreparedRuntime:
-    """``python``: an absolute path; it must be able to import ``keepstep``.
+    """The interpreter and environment in which a job's launcher and ranks run.
 
+    ``python``: an absolute path; it must be able to import ``keepstep``.
     ``env``: added to the node's variables, below the job's own.
 
     ``prefix``: a command that runs the rest of the line. It must pass on open files, and show the

@@ -103,8 +103,9 @@ def end_search_at(folder: Path) -> None:
 
 
 class UvRunner:
-    """``variables``: those that decide which packages it finds.
+    """Runs uv to prepare a job.
 
+    ``variables``: those that decide which packages it finds.
     ``prefix``: runs it in a container. ``cache``: name of its own.
     """
 

@@ -107,7 +107,7 @@ class PeerChannel:
                 start += count
 
     def await_close(self) -> bool:
-        """Wait without a limit.
+        """Wait for the other end to close, without a time limit.
 
         Return True if the other end closes in good order, and False if it sends a byte.
         """

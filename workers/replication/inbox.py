@@ -76,7 +76,7 @@ class SnapshotInbox:
 
 
 def read_backups(shm: Path, generation: int) -> list[tuple[SlotHeader, bytes]]:
-    """Like ``SnapshotInbox.take``, for an agent that has ended."""
+    """Return the snapshots that an ended agent's inbox has left, like ``SnapshotInbox.take``."""
     snapshots = []
     for path in _list_backups(shm):
         with contextlib.suppress(OSError):

@@ -26,7 +26,7 @@ class LifelineRequest:
 
 
 def open_lifeline(holder: PeerAddress, incarnation: str) -> threading.Event:
-    """Connect in the background. Set the returned event to take leave."""
+    """Connect to the copy holder in the background. Set the returned event to close cleanly."""
     ended = threading.Event()
 
     def hold() -> None:
@@ -43,7 +43,7 @@ def open_lifeline(holder: PeerAddress, incarnation: str) -> threading.Event:
 
 
 class LifelineWatch:
-    """The holder's end. A thread calls ``changed`` when an agent has ended."""
+    """The copy holder's end of a lifeline. A thread calls ``changed`` when an agent has ended."""
 
     def __init__(self, port: PeerServer, changed: Callable[[], object]) -> None:
         self._changed = changed

@@ -91,7 +91,7 @@ def row_offset(row: int) -> int:
 
 
 def read_parity_header(file: int) -> ParityHeader | None:
-    """Return None if the file is incomplete or its head is damaged."""
+    """Return the file's header; None if the file is incomplete or the header is damaged."""
     data = os.pread(file, HEAD, 0)
     if xxhash.xxh3_64_digest(data[SUM:]) != data[:SUM]:
         return None

@@ -57,7 +57,7 @@ class RebuildStripe:
 
 @dataclass(frozen=True)
 class ParitySource:
-    """The own part of one rank.
+    """Rebuilds one rank's own part from parity.
 
     ``holders``: the nodes with its parity, by stripe. ``others``: as in ``RebuildStripe``.
     """

@@ -73,7 +73,7 @@ class HeldRanks:
 
 @dataclass(frozen=True)
 class ReadPieces:
-    """A request. The answer is a frame for each piece."""
+    """A request for pieces of the old ranks' state. The answer is a frame for each piece."""
 
     kept: ReshardCopies
     pieces: tuple[PieceRange, ...]

@@ -35,7 +35,10 @@ FORGIVEN = 0.25  # misses, by each round that succeeds
 
 
 def parent_of(position: int) -> int:
-    """Positions count among the active nodes. The first node is the root, and has no parent."""
+    """Return the position of a node's parent in the tree.
+
+    Positions count among the active nodes. The first node is the root, and has no parent.
+    """
     return (position - 1) // FAN_OUT
 
 
@@ -45,7 +48,7 @@ def children_of(position: int, nodes: int) -> range:
 
 @dataclass(frozen=True)
 class RoundRequest:
-    """What the root wants.
+    """The root's request to all nodes in a round.
 
     A node acts on the one with the highest ``number``, and may get it many times.
     """
@@ -128,8 +131,9 @@ class RoundState:
 
     @classmethod
     def first(cls, generation: int, restored: int) -> RoundState:
-        """The first round may pick the restored step itself, because a new node lacks its
-        parity.
+        """Return the root's state at the start of a generation.
+
+        The first round may pick the restored step itself, because a new node lacks its parity.
         """
         return cls(RoundRequest(generation, 1, RoundVerdict(restored, restored, max(1, restored))))
 

@@ -29,7 +29,7 @@ SILENCE_S = 2.0  # a restart goes on without the sketch
 
 @dataclass(frozen=True)
 class ReadSketch:
-    """The answer is ``SketchFound``, then the bytes."""
+    """A request for a rank's sketch. The answer is ``SketchFound``, then the bytes."""
 
     rank: int
     base_step: int

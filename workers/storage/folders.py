@@ -449,6 +449,8 @@ class RemoteFolder:
 
 
 class ReadableFolder(Protocol):
+    """A folder whose files can be read in chunks."""
+
     def read(self, name: str) -> Iterator[bytes]: ...
 
 

@@ -33,13 +33,13 @@ _LATEST = 1e11  # Unix seconds that still make a date
 
 
 def write_outcome(storage_url: str, ended: RunEnded) -> None:
-    """Raises Fenced, OSError."""
+    """Store the job's final outcome in its folder. Raises Fenced, OSError."""
     check_ownership(storage_url, FolderOwner(ended.job_id, ended.attempt, ended.generation))
     open_folder(storage_url).write(NAME, [_RUN_ENDED.dump_json(ended)])
 
 
 def read_outcome(storage_url: str, job_id: str) -> RunEnded | None:
-    """Raises OSError."""
+    """Return the job's stored final outcome; None if it is missing or invalid. Raises OSError."""
     folder = open_folder(storage_url)
     if folder.size(NAME) is None:
         return None
@@ -62,7 +62,7 @@ def _report_adapter() -> TypeAdapter[GroupReport]:
 
 
 def write_last_report(storage_url: str, report: GroupReport) -> None:
-    """Raises OSError."""
+    """Store a shortened copy of the attempt's last report. Raises OSError."""
     ranks = (
         tuple(replace(rank, tail="") for rank in report.ranks)
         if len(report.ranks) <= REPORTED_RANKS

@@ -57,13 +57,13 @@ def has_owner(storage_url: str) -> bool:
 
 
 def require_mounted(storage_url: str, is_claimed: bool) -> None:
-    """Raises NotMounted, OSError."""
+    """Check that a claimed folder still has its owner file. Raises NotMounted, OSError."""
     if is_claimed and not has_owner(storage_url):
         raise NotMounted(storage_url)
 
 
 def read_owner(storage_url: str) -> FolderOwner | None:
-    """Raises OSError."""
+    """Return the folder's owner; None if its file is missing or invalid. Raises OSError."""
     folder = open_folder(storage_url)
     if folder.size(OWNER) is None:
         return None

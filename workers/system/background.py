@@ -109,7 +109,7 @@ class BoundedExecutor:
         return call.result()
 
     async def make(self, function: Callable[..., T], *args: Any, limit_s: float) -> T:
-        """Do the same without blocking the loop."""
+        """Return ``function(*args)`` without blocking the loop."""
         call = self.begin(function, *args)
         try:
             return await asyncio.wait_for(asyncio.wrap_future(call), limit_s)

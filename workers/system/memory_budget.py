@@ -20,7 +20,7 @@ def estimate_size(*strings: str) -> int:
 
 
 class MemoryBudget:
-    """``limit``: bytes for listing the folder at ``url``."""
+    """Limits the memory for listing the folder at ``url`` to ``limit`` bytes."""
 
     def __init__(self, url: str, limit: int = sys.maxsize) -> None:
         self._url = url

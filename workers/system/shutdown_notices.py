@@ -16,7 +16,10 @@ _GROUPS = b"keepstep_ended_groups"
 
 
 class ShutdownNotices:
-    """``client``: Ray's GcsClient. All methods raise Ray's errors."""
+    """Writes and reads shutdown notices and their confirmations in Ray's key-value store.
+
+    ``client``: Ray's GcsClient. All methods raise Ray's errors.
+    """
 
     def __init__(self, client: Any) -> None:
         self._client = client

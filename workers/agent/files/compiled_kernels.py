@@ -32,6 +32,8 @@ FileStamps = dict[str, tuple[int, int, int]]
 
 
 class CompiledKernels:
+    """Stores a node's compiled kernels, and prepares their cache before ranks start."""
+
     def __init__(self, context: NodeContext, ranks: RankProcesses) -> None:
         self._context = context
         self._ranks = ranks

@@ -41,7 +41,10 @@ PARENT_CHECKPOINTS = 3  # a retry downloads this many, because the newest may be
 
 
 class RestartFiles:
-    """All methods block, and raise the errors of disk and storage."""
+    """Chooses the script's checkpoint for one generation, and guards against overwrites.
+
+    All methods block, and raise the errors of disk and storage.
+    """
 
     def __init__(
         self,
@@ -89,7 +92,7 @@ class RestartFiles:
     def choose_checkpoint(
         self, resume: ResumePolicy, find_parent_url: Callable[[], str | None], tick: TickCallback
     ) -> None:
-        """Set ``arguments``."""
+        """Choose the script's checkpoint, set ``arguments`` for it, and follow later saves."""
         own = ScriptCheckpoints(self._files, resume.when, self._say)
         if not own.record.has_started and (parent_url := find_parent_url()):
             self._inherit(own, parent_url, tick)

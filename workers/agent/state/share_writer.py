@@ -53,7 +53,10 @@ class ShareWrite:
         return replace(self.order, repairs=order.repairs) == order and not self.abandoned.is_set()
 
     def report_progress(self, count: int, total: int) -> None:
-        """Called by the writing thread. Raises StateError to stop an abandoned write."""
+        """Record how many bytes are written.
+
+        Called by the writing thread. Raises StateError to stop an abandoned write.
+        """
         if self.abandoned.is_set():
             raise StateError("the coordinator abandoned the write")
         self.progress = SaveProgress(self.progress.step, count, total)

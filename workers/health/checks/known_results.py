@@ -23,8 +23,9 @@ class CheckFailedError(Exception):
 
 @dataclass(frozen=True)
 class CheckOptions:
-    """``load_s``: 0 for a quick check.
+    """The options of an active check.
 
+    ``load_s``: 0 for a quick check.
     ``gpus``: how many it may use. ``corrupt``: a recorded device flips a bit of the result.
     """
 

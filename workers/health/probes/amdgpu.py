@@ -22,7 +22,7 @@ UNREADABLE = (OSError, ValueError, LookupError)
 
 @dataclass(frozen=True)
 class AmdGpu:
-    """``id`` and ``properties``: from the topology in KFD."""
+    """One AMD GPU in sysfs. ``id`` and ``properties``: from the topology in KFD."""
 
     root: Path
     id: int
@@ -175,6 +175,8 @@ def _read_gpu(gpu: AmdGpu) -> dict[str, Any]:
 
 
 class AmdGpuProbe:
+    """Reads AMD GPUs through sysfs."""
+
     def __init__(self, root: str = "/") -> None:
         self._root = Path(root)
         self._silent: set[int] = set()

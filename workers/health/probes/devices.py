@@ -23,7 +23,10 @@ NO_GPUS: ProbeReading = {"driver": {"": {"gpus": 0, "error": ""}}, "gpu": {}}
 
 
 class MonitoredDevice:
-    """``latest``: the newest reading of each signal whose probe works."""
+    """Reads a real or recorded device through isolated probes.
+
+    ``latest``: the newest reading of each signal whose probe works.
+    """
 
     def __init__(self, timeout_s: float) -> None:
         self._probes = {name: IsolatedProbe(timeout_s) for name in PROBES}
@@ -165,6 +168,8 @@ class RealDevice(MonitoredDevice):
 
 
 class RecordedDevice(MonitoredDevice):
+    """Plays a recording through the probes."""
+
     def poll(self, now: float, moment: PlaybackState) -> HealthPoll:
         calls = {
             name: (

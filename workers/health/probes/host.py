@@ -17,7 +17,10 @@ HostValues = dict[str, object]
 
 
 class HostProbe:
-    """``root``: the folder that has proc and sys."""
+    """Reads the host's CPU, memory, stuck processes and network links.
+
+    ``root``: the folder that has proc and sys.
+    """
 
     def __init__(self, root: str = "") -> None:
         self._root = root

@@ -15,6 +15,8 @@ _RECORD = re.compile(r"^\d+,(\d+),(\d+),[^;\n]*;(.*)", re.MULTILINE)
 
 
 class KernelLog:
+    """Follows the kernel log in /dev/kmsg."""
+
     def __init__(self) -> None:
         self._descriptor: int | None = None
 

@@ -89,6 +89,8 @@ QUERIES: dict[str, Callable[[Any], Any]] = {
 
 
 class NvidiaGpuProbe:
+    """Reads NVIDIA GPUs through NVML."""
+
     def __init__(self) -> None:
         self._open = False
 

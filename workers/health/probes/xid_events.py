@@ -18,6 +18,8 @@ EVENTS_PER_POLL = 10_000
 
 
 class XidReader:
+    """Collects XIDs from NVML's events."""
+
     def __init__(self) -> None:
         self._is_open = False
         self._events: Any = None

@@ -29,7 +29,7 @@ WRITES = 5  # the cost is the median of this many newest writes
 
 
 def mean_time_between_failures(run_s: float, failures: int) -> float:
-    """Return seconds. ``run_s``: how long the job has been running."""
+    """Estimate the seconds between failures. ``run_s``: how long the job has been running."""
     return (max(0.0, run_s) + PRIOR_S) / (failures + 1)
 
 

@@ -42,7 +42,7 @@ class NodeLoss:
 
 @dataclass(frozen=True)
 class LinkFailure:
-    """``witness`` reports that its ``link`` to ``peer`` is broken."""
+    """A report from ``witness`` that its ``link`` to ``peer`` is broken."""
 
     witness: AgentObservation
     peer: AgentObservation

@@ -112,7 +112,7 @@ class Group:
         return self.go(stage, now).with_generation(training=False, stacks_asked_at=None)
 
     def waiting_for_storage(self, now: float, problem: str, **changes: Any) -> Group:
-        """Begin or continue a wait.
+        """Begin or continue a wait for storage.
 
         It keeps its first problem, so that the job's message does not change with each try.
         """
