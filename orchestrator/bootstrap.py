@@ -216,7 +216,8 @@ def assemble_control_plane(
     """Create a server's parts without starting them.
 
     ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
-    ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer.
+    ``keys``: see FernetVault. ``sole``: see LeaderElector. ``ranks_may_outlive_ray``: see
+    ClusterObserver.
     ``closed``: see SpecValidator.
     """
     secrets = JobSecrets(store, FernetVault(keys))

@@ -1,6 +1,6 @@
 """Interfaces to the outside world.
 
-``adapters`` implements them; the simulation has its own Groups and Nodes.
+``adapters`` implements them; the simulation has its own GroupBackend and NodeBackend.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ from workers.contract.secrets import Secrets
 
 
 class WallClock(Protocol):
+    """The source of the current time."""
+
     def now(self) -> float:
         """Return Unix time in seconds."""
         ...
@@ -145,6 +147,8 @@ class ArchiveStream:
 
 
 class NodeBackend(Protocol):
+    """The cluster's nodes and its autoscaler."""
+
     def nodes(self) -> tuple[Node, ...]:
         """Return living and recently lost nodes. Raises Unavailable."""
         ...
@@ -218,6 +222,8 @@ class WarmUpBackend(Protocol):
 
 
 class StorageProofs(Protocol):
+    """Proofs that nodes share the server's storage."""
+
     def proofs(
         self, nodes: Sequence[Node], occasions: Mapping[str, Hashable]
     ) -> dict[str, StorageProof]:
@@ -286,12 +292,16 @@ class NodeStore(Protocol):
 
 
 class ProjectStore(Protocol):
+    """The projects in the database."""
+
     def all(self) -> dict[str, Project]:
         """Return all projects by name. Raises Unavailable."""
         ...
 
 
 class ExperimentStore(Protocol):
+    """The sweeps, studies and awaited jobs in the database."""
+
     def open(self) -> list[Job]:
         """Return the sweeps and studies that have not ended."""
         ...

@@ -70,8 +70,8 @@ class Principal:
         return projects is None or (bool(projects) if project is None else project in projects)
 
     def require(self, project: str | None = None) -> None:
-        """Raises ForbiddenError unless the user has the request's permission in a project, or
-        (None) in any.
+        """Raise ForbiddenError unless the user has the request's permission in a project, or (None)
+        in any.
         """
         if not self.may(self.permission, project):
             if project and self.may(self.permission):

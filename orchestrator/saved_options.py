@@ -28,7 +28,10 @@ class ClusterNetwork:
 
 
 def load_network(state_dir: Path) -> ClusterNetwork | None:
-    """Return None if the cluster was never open to other machines. Raises SettingsError."""
+    """Read the built-in cluster's saved network settings.
+
+    Return None if the cluster was never open to other machines. Raises SettingsError.
+    """
     path = state_dir / NETWORK_FILE
     text = _read(path)
     if not text:

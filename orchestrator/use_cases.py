@@ -99,7 +99,7 @@ class UseCases:
         return UploadStore(self.roots.uploads)
 
     def folder_of(self, job: Job) -> str:
-        """For a sweep, return the folder of its best member."""
+        """Return the URL of the job's folder; for a sweep, that of its best member."""
         return storage_url(job.results_id, job.spec, self.roots)
 
     def metrics_of(self, job: Job) -> MetricHistory:

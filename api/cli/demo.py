@@ -52,7 +52,9 @@ class DemoError(Exception):
 
 
 def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
-    """Return the exit code: 0 if the recovery was exact, 1 if not, 130 after Ctrl-C before the
+    """Run the demo on a temporary server.
+
+    Return the exit code: 0 if the recovery was exact, 1 if not, 130 after Ctrl-C before the
     result.
 
     ``wait``: keep the server running at the end, to show the web page; None: only for a person at a

@@ -41,7 +41,10 @@ MAX_PAUSE_S = 30.0  # between starts that fail
 
 
 class NodeStartOptions(BaseModel):
-    """``head``: host:port. ``log``: a file for Ray's own output; None: it goes where ours does."""
+    """What a node's process needs to start.
+
+    ``head``: host:port. ``log``: a file for Ray's own output; None: it goes where ours does.
+    """
 
     machine: MachineOptions
     head: str
@@ -50,9 +53,10 @@ class NodeStartOptions(BaseModel):
 
 
 class NodeSupervisor:
-    """``environment``: the node's.
+    """Runs this machine's node, and restarts it whenever it ends.
 
-    ``joined`` gets the head's address each time that the node has joined.
+    ``environment``: the node's. ``joined`` gets the head's address each time that the node has
+    joined.
     """
 
     def __init__(

@@ -151,7 +151,10 @@ def media_type(request: Request) -> str:
 
 
 class _WholeFormParser(MultiPartParser):
-    """Starlette silently drops the last part of a form that ends too early."""
+    """A multipart parser that records whether the form was complete.
+
+    Starlette silently drops the last part of a form that ends too early.
+    """
 
     has_ended = False
 

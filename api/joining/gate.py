@@ -63,7 +63,10 @@ def read_pin(certificate: Path) -> str:
 
 
 def make_invitation(url: str, token: JoinToken, as_service: bool) -> Invitation:
-    """``as_service``: the server is one, so its nodes should be too."""
+    """Build the invitation with the `keepstep join` command for ``token``.
+
+    ``as_service``: the server is one, so its nodes should be too.
+    """
     command = shlex.join(
         ["keepstep", "join", url, "--token", token.text, *["--service"] * as_service]
     )
@@ -76,7 +79,10 @@ def make_invitation(url: str, token: JoinToken, as_service: bool) -> Invitation:
 
 
 class JoinGate:
-    """``url``: the server's own. ``find_cluster``: returns the embedded cluster, if it runs."""
+    """Issues join tokens, and decides which machines may join.
+
+    ``url``: the server's own. ``find_cluster``: returns the embedded cluster, if it runs.
+    """
 
     def __init__(
         self,
@@ -108,7 +114,10 @@ class JoinGate:
             raise RefusedError("cannot_join", WITHOUT_TLS)
 
     def invite(self, lifetime_s: float = LIFETIME_S, issuer: str = "") -> Invitation:
-        """``issuer``: see JoinToken. Raises RefusedError."""
+        """Return an invitation with a new join token.
+
+        ``issuer``: see JoinToken. Raises RefusedError.
+        """
         self.require_open()
         token = JoinToken(self._pin, int(self._control.clock.now() + lifetime_s), issuer).sign(
             self._server_token
@@ -134,7 +143,7 @@ class JoinGate:
         return issuer
 
     async def describe(self) -> messages.ServerFacts:
-        """Raises Unavailable."""
+        """Return what a joining machine needs for its checks. Raises Unavailable."""
         head = (await THREADS.ask(self._running_cluster)).address
         versions = await THREADS.ask(admission.local_versions)
         ports = self._probe_ports.open(split_address(head)[0])

@@ -25,9 +25,10 @@ LOCK = "node.lock"
 
 
 class StoredMembership(BaseModel):
-    """``head``: Ray's host:port.
+    """What a machine saves so that it can rejoin its cluster.
 
-    ``storage``: the cluster's folder or URL. ``machine``: the options of `keepstep join`.
+    ``head``: Ray's host:port. ``storage``: the cluster's folder or URL. ``machine``: the options of
+    `keepstep join`.
     """
 
     head: str
@@ -51,7 +52,7 @@ def save_membership(state_dir: Path, membership: StoredMembership) -> None:
 
 
 def load_membership(state_dir: Path) -> StoredMembership:
-    """Raises SettingsError."""
+    """Read this machine's saved membership. Raises SettingsError."""
     try:
         member = StoredMembership.model_validate_json((state_dir / FILE).read_bytes())
     except FileNotFoundError:

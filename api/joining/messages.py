@@ -17,9 +17,10 @@ ShortText = Annotated[str, Field(max_length=255), Visible]
 
 
 class ServerFacts(BaseModel):
-    """``head``: Ray's host:port.
+    """What the server sends a joining machine for its checks.
 
-    ``ports``: random ones, at which that host listens for a while. ``time``: Unix seconds.
+    ``head``: Ray's host:port. ``ports``: random ones, at which that host listens for a while.
+    ``time``: Unix seconds.
     """
 
     versions: dict[str, str]
@@ -38,9 +39,10 @@ class StorageResponse(BaseModel):
 
 
 class JoinRequest(BaseModel):
-    """``ports``: where the machine listens at ``address``.
+    """A machine's request to join, after its own checks.
 
-    ``failed_checks``: the names of those that it has run itself.
+    ``ports``: where the machine listens at ``address``. ``failed_checks``: the names of those that
+    it has run itself.
 
     ``pledge``: from ``storage_proof.leave_pledge``; empty if a check has failed.
     """
@@ -53,9 +55,10 @@ class JoinRequest(BaseModel):
 
 
 class JoinVerdict(BaseModel):
-    """``problems``: those that the server has found.
+    """The server's answer to a ``JoinRequest``.
 
-    ``ray_token``: None if a check has failed on either side.
+    ``problems``: those that the server has found. ``ray_token``: None if a check has failed on
+    either side.
     """
 
     problems: list[str]

@@ -23,9 +23,10 @@ _FORM = re.compile(r"ksjoin_([0-9a-f]{64})_([0-9]{1,12})_([\w-]{0,64})_([0-9a-f]
 
 @dataclass(frozen=True)
 class JoinToken:
-    """``expires_at``: Unix seconds on the server's clock.
+    """A signed token that lets machines join, and pins the server's public key.
 
-    ``issuer``: id of the admin's token; empty for the server's own.
+    ``expires_at``: Unix seconds on the server's clock. ``issuer``: id of the admin's token; empty
+    for the server's own.
     """
 
     pin: str
@@ -46,7 +47,7 @@ class JoinToken:
 
 
 def parse_token(text: str) -> JoinToken | None:
-    """Return None unless the text has the form of a whole token."""
+    """Parse a join token; None unless the text has the form of a whole one."""
     match = _FORM.fullmatch(text.strip())
     return JoinToken(match[1], int(match[2]), match[3], match[4]) if match else None
 

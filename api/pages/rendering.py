@@ -45,7 +45,7 @@ def compile_templates() -> None:
 
 
 def is_poll(request: Request) -> bool:
-    """Return whether the script asks.
+    """Return whether the request is a poll by the page's script.
 
     It uses only the title and the elements with ``data-live``.
     """

@@ -40,7 +40,10 @@ def build_report_context(report: schemas.Report) -> dict[str, Any]:
 
 
 def render_standalone_report(report: schemas.Report, at: float) -> str:
-    """``at``: when the report was made, in Unix seconds."""
+    """Render a report as one self-contained HTML file.
+
+    ``at``: when the report was made, in Unix seconds.
+    """
     style = "".join(
         (files("api.pages") / "static" / name).read_text() for name in ("report.css", "lines.css")
     )

@@ -20,7 +20,7 @@ PAGE = 200
 
 
 async def stream_job_events(here: UseCases, job_id: str, since: int) -> AsyncGenerator[bytes]:
-    """Yield an ``format_sse_event`` for each event after the id ``since``, then ``end`` with the
+    """Yield the job's events after the id ``since`` as server-sent events, then ``end`` with the
     job's state.
     """
     sent_at = time.monotonic()

@@ -53,7 +53,10 @@ PARTS = {
 
 @dataclass(frozen=True)
 class JobSubmission:
-    """``code``: what came with the request. ``spec.bundle`` names it."""
+    """A submitted job spec and its code.
+
+    ``code``: what came with the request. ``spec.bundle`` names it.
+    """
 
     spec: JobSpec
     code: StagedBundle | None = None

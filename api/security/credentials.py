@@ -57,7 +57,7 @@ class CredentialVerifier:
         self._unrecorded = 0
 
     async def verify_token(self, request: Request, given: bytes) -> Principal | None:
-        """Raises Unavailable."""
+        """Return the user of a token; None if it is invalid. Raises Unavailable."""
         if hmac.compare_digest(_digest(given), self._expected):
             return first_admin(client_address(request))
         secret = given.decode("latin-1")
@@ -80,7 +80,7 @@ class CredentialVerifier:
         return None if session is None else await self.verify_ticket(request, session)
 
     async def record_login(self, request: Request, principal: Principal, how: str) -> None:
-        """Raises Unavailable."""
+        """Add a login to the audit log. Raises Unavailable."""
         token_id = principal.token.id if principal.token else ""
         entry = AuditRecord(
             self.clock.now(),

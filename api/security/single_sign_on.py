@@ -44,6 +44,8 @@ def _load_authorities() -> ssl.SSLContext:
 
 
 class OidcProvider:
+    """Signs users in through an OpenID Connect provider."""
+
     def __init__(self, settings: ServerSettings) -> None:
         # Here, because it is slow.
         from authlib.integrations.starlette_client import OAuth  # type: ignore[import-untyped]

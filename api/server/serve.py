@@ -89,7 +89,7 @@ class HttpServer(uvicorn.Server):
 
     @should_exit.setter
     def should_exit(self, value: bool) -> None:
-        """Signal handlers and other threads may set it."""
+        """Set the exit flag and wake the main loop. Signal handlers and other threads may do so."""
         self._should_exit = value
         with suppress(RuntimeError):  # the loop has ended
             self._wake()
@@ -121,7 +121,7 @@ def serve(
     as_service: bool = False,
     say: Callable[[str], None] = log.info,
 ) -> int | None:
-    """Run a server until a signal arrives, and return that.
+    """Run a server until a signal arrives, and return that signal.
 
     For other arguments and errors see ``bootstrap.run_control_plane``.
     """
@@ -209,7 +209,7 @@ def stay_responsive() -> None:
 
 @contextmanager
 def _handle_stop_signals(servers: list[HttpServer]) -> Iterator[None]:
-    """Stop the server on SIGINT or SIGTERM. Before it runs, raise Stop."""
+    """Stop the server on SIGINT or SIGTERM. Before it runs, raise StartupInterrupt."""
 
     def stop(number: int, _frame: object) -> None:
         if not servers:

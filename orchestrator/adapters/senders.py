@@ -44,7 +44,9 @@ class DeliveryError(Exception):
 
 
 def check_url(url: str) -> None:
-    """Raises DeliveryError if a target must not have this URL, or no notification could ever reach
+    """Validate a target's URL.
+
+    Raises DeliveryError if a target must not have this URL, or no notification could ever reach
     it.
     """
     problem = url_problem(url)

@@ -17,7 +17,10 @@ from orchestrator.errors import Locked
 
 
 class FernetVault:
-    """``keys`` returns all keys, newest first; ``keys(True)`` creates one if there is none."""
+    """Encrypts and decrypts secrets with the server's keys.
+
+    ``keys`` returns all keys, newest first; ``keys(True)`` creates one if there is none.
+    """
 
     def __init__(self, keys: Callable[[bool], Sequence[str]]) -> None:
         self._keys = keys

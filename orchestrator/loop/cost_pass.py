@@ -43,6 +43,8 @@ class _CachedSpending(NamedTuple):
 
 
 class CostPass:
+    """Compares what jobs, sets and projects have spent with their limits."""
+
     def __init__(self, store: SqlCostLimits, costs: CostService) -> None:
         self._store = store
         self._costs = costs

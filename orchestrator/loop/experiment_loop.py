@@ -145,7 +145,9 @@ class _ConclusionRunner:
 
 
 class ExperimentLoop:
-    """``fence`` returns this server's, or None unless it leads.
+    """Runs the control loop for sweeps and studies.
+
+    ``fence`` returns this server's fence, or None unless it leads.
 
     ``wake`` starts a pass of the reconciler.
     """

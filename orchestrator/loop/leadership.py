@@ -80,7 +80,10 @@ class LeaderElector:
         self._pass_began = self._monotonic()
 
     def pass_ends(self, at: float | None) -> None:
-        """``at``: when the last complete pass ended (Unix seconds); None: there was none."""
+        """Record that a reconciler pass has ended.
+
+        ``at``: when the last complete pass ended (Unix seconds); None: there was none.
+        """
         self._pass_began = None
         self._passed_at = at
 

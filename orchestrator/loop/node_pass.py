@@ -55,9 +55,9 @@ MonitorRequest = PendingCheck | PendingClear
 
 
 class NodePass:
-    """``monitors``: None if the nodes have none.
+    """Runs the part of a reconciler pass that is about nodes.
 
-    ``wake`` is set when a check or a clear has ended.
+    ``monitors``: None if the nodes have none. ``wake`` is set when a check or a clear has ended.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class NodePass:
 
     @property
     def reports(self) -> Mapping[str, HealthReport]:
-        """Of the monitors in the last pass, by node name."""
+        """The monitors' reports from the last pass, by node name."""
         return self._reports
 
     def run(self, world: ClusterView, fence: int) -> ClusterView:
@@ -287,7 +287,7 @@ class CapacityMeter:
         self._looked_at = self._saved_at = 0.0
 
     def look(self, world: ClusterView, fence: int, now: float) -> None:
-        """Raises LeaseLost, Unavailable."""
+        """Count the GPUs and save their time, when due. Raises LeaseLost, Unavailable."""
         if fence != self._fence:  # another server may have recorded the time since the last look
             self._fence = fence
             self._gpus = {}

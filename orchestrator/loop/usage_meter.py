@@ -25,7 +25,10 @@ STALE_S = 90.0  # an older report or look says nothing about the GPUs now
 
 
 class UsageMeter:
-    """Remembers unused GPUs only in memory, so a new server measures them again."""
+    """Saves the usage that monitors report, and finds the GPUs that jobs leave idle.
+
+    Remembers unused GPUs only in memory, so a new server measures them again.
+    """
 
     def __init__(self, store: NodeStore) -> None:
         self._store = store

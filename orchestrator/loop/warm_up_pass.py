@@ -40,9 +40,10 @@ NODES_PER_S = 100  # a large cluster gets fewer looks
 
 
 class WarmUpPass:
-    """``frameworks``: those that nodes may keep imported.
+    """Gets free nodes ready to take over running jobs.
 
-    ``warm_nodes``: the ids of the nodes that are ready for a job, by job id.
+    ``frameworks``: those that nodes may keep imported. ``warm_nodes``: the ids of the nodes that
+    are ready for a job, by job id.
     """
 
     def __init__(

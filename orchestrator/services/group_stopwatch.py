@@ -32,6 +32,8 @@ class _GroupTimes:
 
 
 class GroupStopwatch:
+    """Measures how long this server has observed each group in its current state."""
+
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._monotonic = monotonic
         self._seen: dict[AttemptKey, _GroupTimes] = {}
@@ -43,7 +45,7 @@ class GroupStopwatch:
         attempts: Mapping[str, Attempt],
         fence: int | None,
     ) -> dict[AttemptKey, GroupView]:
-        """Return the views of a new look with their durations.
+        """Return the newly observed ``views`` with how long each state has lasted.
 
         A new ``fence`` resets them, because another server may have led.
         """

@@ -49,7 +49,7 @@ class NodeView:
 
 
 class NodeService(ScopedService):
-    """``wake`` starts the next reconciler pass.
+    """Lists, cordons and checks nodes for the API. ``wake`` starts the next reconciler pass.
 
     ``ref`` is a node's name, its Ray id, or at least 12 characters of that id.
     """
@@ -76,7 +76,7 @@ class NodeService(ScopedService):
         return [_of_worker(view, worker) for view in views for worker in view.record.workers]
 
     def node(self, ref: str) -> NodeView:
-        """Raises NotFoundError ``node_not_found``."""
+        """Return the node that ``ref`` names. Raises NotFoundError ``node_not_found``."""
         return self._view(self._listed(), ref)
 
     def stored(self) -> list[NodeView]:
@@ -138,7 +138,7 @@ class NodeService(ScopedService):
     def cordon(
         self, ref: str, reason: str, wish: Wish = Wish.CORDONED, deadline_s: float | None = None
     ) -> NodeView:
-        """``deadline_s``: in how many seconds the machine goes away."""
+        """Cordon or drain a node. ``deadline_s``: in how many seconds the machine goes away."""
         deadline = None if deadline_s is None else self._clock.now() + deadline_s
         view = self._change(
             ref, lambda change, _: operator_requests.cordon_node(change, reason, wish, deadline)

@@ -37,7 +37,9 @@ _log = logging.getLogger(__name__)
 
 
 class ClusterObserver:
-    """``ranks_may_outlive_ray``: ranks may keep running after their Ray cluster ended or their node
+    """Observes the jobs, groups and nodes that a plan needs.
+
+    ``ranks_may_outlive_ray``: ranks may keep running after their Ray cluster ended or their node
     lost the connection to it.
     """
 

@@ -39,6 +39,8 @@ def masking_warnings(values: Mapping[str, str]) -> list[str]:
 
 
 class JobSecrets:
+    """Encrypts, decrypts and merges the secrets of jobs."""
+
     def __init__(self, store: JobStore, vault: FernetVault) -> None:
         self._store = store
         self._vault = vault

@@ -265,7 +265,9 @@ def _serve(
 
 
 def choose_exit_code(is_service: bool, stopped_by: int | None) -> int:
-    """Only `keepstep down` may end the service for good. After a plain `kill`, its jobs would run
+    """Return the server's exit code: nonzero if a service stopped without `keepstep down`.
+
+    Only `keepstep down` may end the service for good. After a plain `kill`, its jobs would run
     on, and no reboot would save them.
     """
     return 128 + signal.SIGTERM if is_service and stopped_by != DOWN_SIGNAL else 0

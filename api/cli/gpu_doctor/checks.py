@@ -44,7 +44,10 @@ class AcceptanceCheck:
 
 @dataclass(frozen=True)
 class DetectedGpu:
-    """``id``: its entry in the list of visible GPUs. ``memory``: in bytes; 0 if unknown."""
+    """A GPU of this machine.
+
+    ``id``: its entry in the list of visible GPUs. ``memory``: in bytes; 0 if unknown.
+    """
 
     id: str
     name: str
@@ -90,7 +93,9 @@ class DoctorJobResult:
 def judge_machine(
     gpus: Sequence[DetectedGpu] | None, error: str, taken: bool
 ) -> Iterator[AcceptanceCheck]:
-    """The test goes on unless a check fails.
+    """Yield the checks of whether this machine has GPUs that the test can use.
+
+    The test goes on unless a check fails.
 
     ``gpus``: None if PyTorch supports none. ``taken``: a running cluster offers GPUs here.
     """

@@ -33,7 +33,10 @@ LIMIT_S = 25 * 60  # more than the limits of all steps together
 
 
 def run_gpu_doctor(as_json: bool) -> int:
-    """Return the exit code: 0 if no check failed, 1 if one did, 130 after Ctrl-C."""
+    """Test this machine's GPUs and print the report.
+
+    Return the exit code: 0 if no check failed, 1 if one did, 130 after Ctrl-C.
+    """
     # A number must mean the same GPU to us, to ranks and to nvidia-smi.
     for name, value in NUMBERING.items():
         os.environ.setdefault(name, value)

@@ -26,7 +26,7 @@ JOURNAL_LINES = 10
 
 
 def require_root_and_systemd() -> None:
-    """Raises SettingsError."""
+    """Raise SettingsError unless this machine runs systemd and we are root."""
     if not Path("/run/systemd/system").is_dir():  # as in sd_booted(3)
         raise SettingsError(
             "--service: this machine does not run systemd, so leave out this option and use your "

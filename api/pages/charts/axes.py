@@ -17,6 +17,8 @@ LOG_FROM = 10  # a peak this many times the median would flatten the rest of a l
 
 @dataclass(frozen=True)
 class AxisScale:
+    """Maps values to positions on a linear or logarithmic axis."""
+
     low: float
     high: float
     log: bool = False

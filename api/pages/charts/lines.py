@@ -41,7 +41,9 @@ SHAPES = (
 
 
 class ChartPoint(NamedTuple):
-    """A ``y`` that is None, NaN or infinite leaves a gap.
+    """One point of a series.
+
+    A ``y`` that is None, NaN or infinite leaves a gap.
 
     ``marker`` is a word or two that is written at the point.
     """
@@ -55,7 +57,9 @@ class ChartPoint(NamedTuple):
 
 @dataclass(frozen=True)
 class ChartSeries:
-    """``href`` makes the name a link.
+    """One named line of a chart.
+
+    ``href`` makes the name a link.
 
     A ``guide``, such as the ideal speed-up, is a gray dotted line.
     """
@@ -68,7 +72,9 @@ class ChartSeries:
 
 @dataclass(frozen=True)
 class ChartAxis:
-    """With ``log=None``, y is logarithmic if a peak would flatten the rest.
+    """The label, ticks and scale options of an axis.
+
+    With ``log=None``, y is logarithmic if a peak would flatten the rest.
 
     Values that are not positive make any axis linear.
     """
@@ -82,6 +88,8 @@ class ChartAxis:
 
 @dataclass(frozen=True)
 class LineChart:
+    """The title, axes and series of a chart."""
+
     title: str
     x: ChartAxis
     y: ChartAxis
@@ -95,7 +103,7 @@ class LineChart:
             )
 
     def draw(self) -> ChartDrawing | None:
-        """Return None if no series has a value."""
+        """Fit the scales and return the drawing; None if no series has a value."""
         points = [point for series in self.series for point in series.points]
         values = [
             value
@@ -115,6 +123,8 @@ class LineChart:
 
 @dataclass(frozen=True)
 class ChartDrawing:
+    """Renders a chart with fitted scales as SVG."""
+
     chart: LineChart
     x: AxisScale
     y: AxisScale

@@ -17,7 +17,10 @@ UNITS = {"Days": formats.DAY, "Hours": formats.HOUR, "Minutes": formats.MINUTE}
 
 
 class JobCurve(NamedTuple):
-    """``names``: of all the job's metrics. ``problem``: why they could not be read."""
+    """One job's points of a metric.
+
+    ``names``: of all the job's metrics. ``problem``: why they could not be read.
+    """
 
     job: Job
     names: Sequence[str] = ()
@@ -33,7 +36,7 @@ class JobCurve(NamedTuple):
 def build_comparison_chart(
     curves: Sequence[JobCurve], metric: str, by_time: bool = False
 ) -> LineChart:
-    """Leave out jobs without values.
+    """Chart one metric of several jobs, leaving out those without values.
 
     Time counts from each job's own start, so that jobs of different days can be compared.
     """

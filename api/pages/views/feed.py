@@ -48,9 +48,10 @@ OUTCOMES: dict[str, str] = {
 
 
 class FeedRow(NamedTuple):
-    """``shape``: one of symbols.html; empty if the event is not notable.
+    """One event as the feed shows it.
 
-    ``by``: the person who caused a node's event.
+    ``shape``: one of symbols.html; empty if the event is not notable. ``by``: the person who caused
+    a node's event.
     """
 
     item: FeedItem

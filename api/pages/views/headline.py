@@ -24,7 +24,10 @@ QUIET_STEPS = 5
 
 @dataclass(frozen=True)
 class JobHeadline:
-    """None means unknown. ``quiet_s``: the time since the last step, if it is unusually long."""
+    """The figures at the top of a job's page.
+
+    None means unknown. ``quiet_s``: the time since the last step, if it is unusually long.
+    """
 
     starts_at: float | None
     ends_at: float | None

@@ -95,6 +95,8 @@ class RecoveryPhaseRow(NamedTuple):
 
 @dataclass(frozen=True)
 class IncidentView:
+    """An incident as the pages show it."""
+
     record: Incident
     cost: float | None = None
     warnings: Sequence[JobEvent] = ()  # about its resume

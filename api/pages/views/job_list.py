@@ -26,7 +26,10 @@ FIRST_WORD = re.compile(r"^[a-z]+(?=[ :,]|$)")  # not a field or a file, whose c
 
 @dataclass(frozen=True)
 class JobRow:
-    """Texts are empty if there is nothing to say. ``ends_at``: an estimate in Unix seconds."""
+    """One row of the job list.
+
+    Texts are empty if there is nothing to say. ``ends_at``: an estimate in Unix seconds.
+    """
 
     job: Job
     totals: LedgerTotals

@@ -56,9 +56,10 @@ class TimeShareRow(NamedTuple):
 
 
 class RankRow(NamedTuple):
-    """``own_work``: seconds per step.
+    """One row of the table that compares a job's ranks.
 
-    ``deviation``: its distance from the median, as a share of the median.
+    ``own_work``: seconds per step. ``deviation``: its distance from the median, as a share of the
+    median.
     """
 
     report: RankReport

@@ -34,7 +34,10 @@ MARGIN = 0.05  # of the range, before the last incident
 
 @dataclass(frozen=True)
 class TimelineCurve:
-    """One of the job's metrics, which are ``names``. ``problem``: why they could not be read."""
+    """The metric that a job's timeline shows.
+
+    ``names``: of all the job's metrics. ``problem``: why they could not be read.
+    """
 
     name: str | None = None
     names: Sequence[str] = ()

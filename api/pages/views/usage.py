@@ -65,7 +65,7 @@ class UsageUnit:
         )
 
     def amount(self, totals: LedgerTotals, buckets: Iterable[Bucket] = Bucket) -> float | None:
-        """Return None if all prices are missing."""
+        """Return the sum of ``buckets`` in this unit; None if all prices are missing."""
         return (
             totals.cost(buckets)
             if self.is_money
@@ -139,7 +139,7 @@ def split_gpu_hours(idle: IdleGpuTime) -> list[UsageShare]:
 def choose_unit(
     totals: LedgerTotals, idle: IdleGpuReport | None, currency: str | None
 ) -> UsageUnit:
-    """Prefer money, then GPU hours."""
+    """Choose the unit for all amounts on the page. Prefer money, then GPU hours."""
     if currency and (totals.costs or (idle and idle.total.cost is not None and not totals.held_s)):
         return UsageUnit(currency)
     return UsageUnit(
@@ -188,7 +188,10 @@ def fill_missing_days(
 def build_usage_chart(
     days: Sequence[UsageSubtotal], idle: IdleGpuReport | None, unit: UsageUnit
 ) -> LineChart:
-    """``days``: oldest first. A day without a price or without a record of idle GPUs is a gap."""
+    """Chart the usage per day.
+
+    ``days``: oldest first. A day without a price or without a record of idle GPUs is a gap.
+    """
     xs = [date.fromisoformat(day.key or "").toordinal() for day in days]
     lines = {
         "All jobs": [unit.amount(day.totals) for day in days],

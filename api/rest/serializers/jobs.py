@@ -209,7 +209,10 @@ def serialize_rank(rank: RankReport) -> schemas.Rank:
 
 
 def serialize_incident(incident: Incident, warnings: Sequence[JobEvent]) -> schemas.Incident:
-    """``warnings``: all those of the job."""
+    """Return an incident as the REST API shows it.
+
+    ``warnings``: all those of the job.
+    """
     doubts = job_warnings.select_incident_warnings(incident, warnings)
     return {
         "attempt": incident.attempt,

@@ -1,4 +1,6 @@
-"""Converts dataclasses to rows and back: ``value(cls, table, row(table, x)) == x``.
+"""Converts dataclasses to rows and back.
+
+``decode_row(cls, table, encode_row(table, x)) == x``.
 
 Characters that a database rejects (NUL, lone surrogates) are stored as escapes, so a rank's raw
 output never makes a write fail.

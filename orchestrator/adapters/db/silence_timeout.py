@@ -23,7 +23,9 @@ class ServerSilent(psycopg.OperationalError):
 
 
 class TimeoutConnection(psycopg.Connection[Any]):
-    """Raises ServerSilent when the server sends nothing for ``silence_limit_s`` seconds during a
+    """A PostgreSQL connection that gives up on a frozen server.
+
+    Raises ServerSilent when the server sends nothing for ``silence_limit_s`` seconds during a
     statement; None: no limit.
     """
 

@@ -273,8 +273,8 @@ class SqlStore(JobQueries):
         """Save one decision and return the job with its new version.
 
         ``fence`` belongs to the server that decided. Raises VersionConflictError if the job has
-        changed since ``step.job.version``, LeaseLost if another server took over, and Unreadable if
-        a record could not be read back.
+        changed since ``step.job.version``, LeaseLost if another server took over, and
+        UnreadableRecordError if a record could not be read back.
         """
         if not step.changed:
             return step.job

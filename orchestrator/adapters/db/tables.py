@@ -478,7 +478,7 @@ PERIODS = Table(
     Index(None, "start"),
 )
 
-# GPU seconds of the cluster in one hour, on the nodes with these labels. See ``Capacity``.
+# GPU seconds of the cluster in one hour, on the nodes with these labels. See ``GpuCapacity``.
 CAPACITY = Table(
     "capacity",
     METADATA,

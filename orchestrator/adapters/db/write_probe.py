@@ -24,6 +24,8 @@ PROBE_BYTES = 16 * 1024
 
 
 class WriteProbe:
+    """Tests whether the database accepts writes."""
+
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._probing = threading.Lock()

@@ -112,8 +112,9 @@ class ClusterOutage:
 
 
 class RayCluster:
-    """Implements the ports Groups, WarmUpBackend and Nodes with the driver that is
-    connected now.
+    """The server's connection to its Ray cluster.
+
+    Implements GroupBackend, WarmUpBackend and NodeBackend with the driver that is connected now.
     """
 
     def __init__(

@@ -29,7 +29,10 @@ def check_reachable(address: str) -> None:
 
 
 class ExistingCluster:
-    """Implements connection.ClusterProvider; ``address`` is host:port."""
+    """A Ray cluster that KeepStep does not manage.
+
+    Implements connection.ClusterProvider; ``address`` is host:port.
+    """
 
     here: Mapping[str, str] = MappingProxyType({})
 

@@ -44,7 +44,9 @@ def make_monitor_client(cluster: RayCluster, settings: ServerSettings) -> Monito
 
 
 class MonitorClient:
-    """Implements orchestrator.ports.MonitorBackend.
+    """Reaches the nodes' monitors through the driver.
+
+    Implements orchestrator.ports.MonitorBackend.
 
     ``devices``: the folder of recorded devices, named <node>.yaml.
     """

@@ -62,7 +62,7 @@ def survey_nodes(
 
 
 class NodeSurvey:
-    """Needs ``session.connect``.
+    """Runs the checks of `keepstep doctor` on all nodes. Needs ``session.connect``.
 
     Each node tests its ports with the head and with one neighbor, so its work stays the same.
     """

@@ -29,7 +29,9 @@ T = TypeVar("T")
 
 
 class StoredCheckpoints:
-    """Every method raises Unavailable if storage does not respond or is busy.
+    """Lists, verifies, pins and removes checkpoints in storage.
+
+    Every method raises Unavailable if storage does not respond or is busy.
 
     ``require_home``: see ``location_check.require_marker``.
     """

@@ -17,7 +17,10 @@ MARKS = "installations"
 
 
 def require_home(store: SqlStore, url: str) -> None:
-    """Raises SettingsError if active jobs have their files in other storage than ``url``."""
+    """Record ``url`` as the jobs' storage, if that is safe.
+
+    Raises SettingsError if active jobs have their files in other storage than ``url``.
+    """
     known = store.storage()
     if known is None:
         _adopt(store, url)

@@ -44,7 +44,10 @@ class MatchedLine:
 
 @dataclass(frozen=True)
 class LogSearchResult:
-    """``lines``: newest first. ``complete``: the search reached the beginning of the logs."""
+    """The log lines that a search has found.
+
+    ``lines``: newest first. ``complete``: the search reached the beginning of the logs.
+    """
 
     lines: list[MatchedLine]
     complete: bool

@@ -56,7 +56,7 @@ class _ProofState:
 
 
 class NodeProofs:
-    """Implements ports.StorageProofs.
+    """Asks nodes to prove that they share the storage. Implements ports.StorageProofs.
 
     ``ask``: takes a node's id, the URL and a nonce, and returns that node's ``respond``.
 

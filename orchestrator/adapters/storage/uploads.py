@@ -40,7 +40,9 @@ SENDERS = "senders"
 
 @dataclass(frozen=True)
 class UploadRecord:
-    """``updated_at``: Unix seconds.
+    """The summary of an upload.
+
+    ``updated_at``: Unix seconds.
 
     The defaults describe the remains of an upload whose deletion was interrupted.
     """
@@ -53,7 +55,7 @@ class UploadRecord:
 
 
 class UploadStore:
-    """Methods raise OSError. Ids must match UPLOAD_ID."""
+    """Stores uploads part by part. Methods raise OSError. Ids must match UPLOAD_ID."""
 
     def __init__(self, root: str) -> None:
         self._root = root
@@ -124,7 +126,7 @@ class UploadStore:
         return sum(file.size for file in (*folder.files(), *folder.child(PARTS).files()))
 
     def get(self, upload_id: str) -> UploadRecord:
-        """Raises NotFoundError ``upload_not_found``."""
+        """Return an upload's summary. Raises NotFoundError ``upload_not_found``."""
         found = self._find(upload_id)
         if found is None:
             raise NotFoundError(

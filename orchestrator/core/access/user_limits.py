@@ -12,7 +12,10 @@ GB = 10**9
 
 @dataclass(frozen=True)
 class UserLimits:
-    """``connections``: requests and streams that one server process answers at a time."""
+    """How much of the server one user may occupy.
+
+    ``connections``: requests and streams that one server process answers at a time.
+    """
 
     connections: int = 100
     waiting_jobs: int = 5000

@@ -15,7 +15,7 @@ from orchestrator.core.spec.job_spec import JobSpec
 
 
 class MemberObservation(NamedTuple):
-    """``job``: None if it was deleted."""
+    """A member of a set with its job. ``job``: None if it was deleted."""
 
     member: ExperimentMember
     job: Job | None

@@ -10,7 +10,7 @@ from keepstep.schemas import Findings, Line, Table
 
 
 def build_findings(verdict: str, message: str, **parts: Any) -> Findings:
-    """``parts``: bars, tables, charts, notes and data."""
+    """Build the findings of a report. ``parts``: bars, tables, charts, notes and data."""
     found = Findings(
         verdict=verdict, message=message, bars=[], tables=[], charts=[], notes=[], data={}
     )

@@ -32,9 +32,10 @@ def sweep_findings(
     costs: Mapping[str, LedgerTotals],
     currency: str | None,
 ) -> Findings:
-    """``ranked``: the best members, in order.
+    """Build the findings for a sweep's report.
 
-    ``curves``: of the metric, by member's name. ``costs``: by id, also of the sweep.
+    ``ranked``: the best members, in order. ``curves``: of the metric, by member's name. ``costs``:
+    by id, also of the sweep.
     """
     sweep = job.spec.sweep
     state = job.set_state

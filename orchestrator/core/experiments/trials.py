@@ -32,7 +32,7 @@ FEWEST_TIMED = 5  # steps
 
 
 class CurvePoint(NamedTuple):
-    """``at``: Unix seconds. ``value``: None for NaN and infinity."""
+    """A metric at one step. ``at``: Unix seconds. ``value``: None for NaN and infinity."""
 
     step: int
     at: float
@@ -52,7 +52,9 @@ class ClusterReliability:
 
     @property
     def failures_per_node_hour(self) -> float:
-        """The mean of a gamma prior that is worth one failure, so that a young cluster gets a
+        """The estimated failure rate.
+
+        The mean of a gamma prior that is worth one failure, so that a young cluster gets a
         published rate.
         """
         return (self.failures + 1) / (self.node_hours + PRIOR_NODE_HOURS)
@@ -75,10 +77,10 @@ class ClusterReliability:
 
 @dataclass(frozen=True)
 class TrialResult:
-    """``attempt``: the newest with timed steps.
+    """A trial's job and what it has measured.
 
-    ``curve``: of the study's metric. ``logs``: by generation and rank. While the trial runs, only
-    the first three are filled in.
+    ``attempt``: the newest with timed steps. ``curve``: of the study's metric. ``logs``: by
+    generation and rank. While the trial runs, only the first three are filled in.
     """
 
     job: Job
@@ -103,7 +105,7 @@ class TrialResult:
 
     @property
     def log(self) -> str:
-        """Of rank 0."""
+        """The log of rank 0, over all generations."""
         return "".join(text for (_, rank), text in sorted(self.logs.items()) if rank == 0)
 
     @cached_property
@@ -135,7 +137,10 @@ class TrialResult:
 
     @property
     def recovery_failed(self) -> bool:
-        """False without a kill, which a restart or a preemption can forestall."""
+        """Whether the trial has not recovered from the study's kill.
+
+        False without a kill, which a restart or a preemption can forestall.
+        """
         return self.recovery_s is None and any(each.drill for each in self.incidents)
 
     @property
@@ -173,11 +178,11 @@ class TrialResult:
 
 @dataclass(frozen=True)
 class TrialTiming:
-    """``step_s``: includes snapshots and evaluation.
+    """How long a trial takes to start, run a step and end.
 
-    ``start_s``: from getting its nodes to the end of the first step, without preparing them.
-    ``parts``: of a typical rank. ``communication``, ``data_wait``: shares of a step; None if
-    KeepStep cannot measure them.
+    ``step_s``: includes snapshots and evaluation. ``start_s``: from getting its nodes to the end of
+    the first step, without preparing them. ``parts``: of a typical rank. ``communication``,
+    ``data_wait``: shares of a step; None if KeepStep cannot measure them.
     """
 
     step_s: float
@@ -350,7 +355,7 @@ def total_steps(spec: JobSpec, study: Study, first_step: int) -> int | None:
 
 
 def flatten_row(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a row for JSON, in which each spread is three fields: NAME, NAME_low and NAME_high."""
+    """Return a row for JSON, in which each MedianRange becomes NAME, NAME_low and NAME_high."""
     ends = {
         f"{name}_{end}": getattr(one, end)
         for name, one in row.items()

@@ -45,9 +45,10 @@ THRESHOLDS = {
 
 @dataclass(frozen=True)
 class BottleneckVerdict:
-    """``share``: the part of each step that it takes, from 0 to 1.
+    """What limits a job's speed, and what to try next.
 
-    ``rank`` and ``node`` (its name) are set for a slow rank.
+    ``share``: the part of each step that it takes, from 0 to 1. ``rank`` and ``node`` (its name)
+    are set for a slow rank.
     """
 
     kind: BottleneckKind

@@ -129,9 +129,10 @@ class FeedItem:
 
 @dataclass(frozen=True)
 class FeedCounts:
-    """``ended``: jobs by final state.
+    """The counts for the feed's summary.
 
-    ``events``: notable events of jobs by reason. ``nodes``: how many had trouble or were taken out.
+    ``ended``: jobs by final state. ``events``: notable events of jobs by reason. ``nodes``: how
+    many had trouble or were taken out.
     """
 
     ended: dict[str, int]

@@ -30,11 +30,11 @@ class DurationHistogram:
 
 @dataclass(frozen=True)
 class JobMetrics:
-    """``queue_wait``: from submit to the first attempt; ``start``: from submit to the first step.
+    """The figures over all jobs for ``/metrics``.
 
-    ``recovery`` and ``lost_steps``: of
-    failures that were recovered from, by cause. ``failures``: all of them, by cause and class.
-    Drills are left out.
+    ``queue_wait``: from submit to the first attempt; ``start``: from submit to the first step.
+    ``recovery`` and ``lost_steps``: of failures that were recovered from, by cause. ``failures``:
+    all of them, by cause and class. Drills are left out.
     """
 
     jobs: dict[JobState, int]

@@ -63,7 +63,10 @@ class ProjectedCostStop:
 
 @dataclass(frozen=True)
 class CostForecast:
-    """``cost``: of the whole job if no cost limit stops it; None if that is unknown."""
+    """What a job will cost, and where a limit will stop it.
+
+    ``cost``: of the whole job if no cost limit stops it; None if that is unknown.
+    """
 
     cost: float | None = None
     stop: ProjectedCostStop | None = None

@@ -63,9 +63,10 @@ class IdleGpuTime:
 
 @dataclass(frozen=True)
 class IdleGpuReport:
-    """``days``: by date, without those that no server watched.
+    """The GPU time that no job held in a period.
 
-    ``unknown_s``: the part of the period that no server watched.
+    ``days``: by date, without those that no server watched. ``unknown_s``: the part of the period
+    that no server watched.
     """
 
     total: IdleGpuTime

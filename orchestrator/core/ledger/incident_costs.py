@@ -68,7 +68,9 @@ def _has_unsaved_steps(incident: Incident) -> bool:
 
 
 class _OutageTimeline:
-    """Each outage lasts from a failure until the next new step, or until the next failure.
+    """Weighs each incident's share of a ledger period.
+
+    Each outage lasts from a failure until the next new step, or until the next failure.
 
     Weights are by index in ``incidents``.
     """
@@ -85,7 +87,9 @@ class _OutageTimeline:
         ]
 
     def weigh_replacement(self, period: LedgerEntry) -> dict[int, float]:
-        """A replacement warms up before or during the incident in which the job leaves the faulty
+        """Return each incident's weight in the period's time on replacement nodes.
+
+        A replacement warms up before or during the incident in which the job leaves the faulty
         node.
         """
         end = period.start + sum(period.buckets.values())
@@ -95,7 +99,9 @@ class _OutageTimeline:
         return dict.fromkeys(self._find_between(period.start, end), 1.0)  # the lost node came back
 
     def weigh_lost_time(self, period: LedgerEntry) -> dict[int, float]:
-        """A period keeps only sums, so its outages share them by their length.
+        """Return each incident's weight in the period's lost time.
+
+        A period keeps only sums, so its outages share them by their length.
 
         Without one, the nearest gets all.
         """

@@ -60,7 +60,10 @@ class Price(BaseModel):
 
 @dataclass(frozen=True)
 class HourlyRate:
-    """``hourly``: of all that has a price; None if nothing has. ``missing``: what has none."""
+    """The price per hour of the hardware that a job holds.
+
+    ``hourly``: of all that has a price; None if nothing has. ``missing``: what has none.
+    """
 
     hourly: float | None
     missing: frozenset[str] = frozenset()

@@ -167,7 +167,7 @@ class LedgerTotals:
 
     @property
     def largest_waste(self) -> WasteFinding | None:
-        """None if no waste is notable."""
+        """The largest waste with its remedy; None if no waste is notable."""
         basis = self.basis
         share, kind = max((basis.share(buckets), kind) for kind, (buckets, _, _) in WASTES.items())
         _, name, remedy = WASTES[kind]

@@ -134,7 +134,7 @@ def keep_waiting(
 
 
 def saved_explanation(job: Job) -> tuple[object, ...]:
-    """Return what equals the scheduler's ``WaitExplanation`` if that has no news."""
+    """Return why the job waits, as a tuple that equals an unchanged ``WaitExplanation``."""
     return job.reason, job.message, job.estimated_start_at, job.turn.claim
 
 

@@ -36,7 +36,10 @@ OVER_AFTER_S = {
 
 @dataclass(frozen=True)
 class GroupAbsence:
-    """``for_s``: how long this server has observed the absence without interruption."""
+    """What is missing of a group, and for how long.
+
+    ``for_s``: how long this server has observed the absence without interruption.
+    """
 
     missing: AbsenceKind
     for_s: float = 0.0

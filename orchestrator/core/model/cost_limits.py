@@ -15,9 +15,10 @@ WARN_AT = 0.8  # of the limit
 
 @dataclass(frozen=True)
 class CostLimit:
-    """``amount``: in the server's currency.
+    """The spending limit of a job, set or project.
 
-    ``month``: the start of the month that the flags are about; None for a job's limit.
+    ``amount``: in the server's currency. ``month``: the start of the month that the flags are
+    about; None for a job's limit.
     """
 
     amount: float
@@ -41,9 +42,10 @@ class CostLimit:
 
 @dataclass(frozen=True)
 class CurrentSpending:
-    """``stopping``: what the running jobs will spend until they have paused.
+    """What the owner of a cost limit has spent and is spending.
 
-    ``missing``: prices that their nodes lack.
+    ``stopping``: what the running jobs will spend until they have paused. ``missing``: prices that
+    their nodes lack.
     """
 
     spent: float

@@ -39,9 +39,10 @@ IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job lea
 
 @dataclass(frozen=True)
 class JobDependencies:
-    """``awaits``: ids of the jobs in ``after`` that have not ended.
+    """The state of the jobs that must end before this one starts.
 
-    ``winners``: for each sweep among the others, its best member.
+    ``awaits``: ids of the jobs in ``after`` that have not ended. ``winners``: for each sweep among
+    the others, its best member.
     """
 
     awaits: tuple[str, ...] = ()
@@ -214,7 +215,7 @@ class Job:
 
     @property
     def copy_site(self) -> CopySite | None:
-        """None unless the newest attempt wants a copy on another node."""
+        """Its snapshot's copy site; None unless the newest attempt wants one on another node."""
         site = self.turn.copy
         return site if site and site.attempt == self.attempt else None
 

@@ -17,8 +17,9 @@ class MemberStatus(StrEnum):
 
 @dataclass(frozen=True)
 class ExperimentMember:
-    """``score``: the metric at ``step``; None if it is missing or NaN, or if the job failed.
+    """The saved record of one member of a sweep or study.
 
+    ``score``: the metric at ``step``; None if it is missing or NaN, or if the job failed.
     ``run_s``: the time that it has run.
     """
 
@@ -41,7 +42,10 @@ class ExperimentOutcome:
 
 @dataclass(frozen=True)
 class ExperimentState:
-    """``ending``: how the set ends once all its members have ended."""
+    """The saved progress of a sweep or study.
+
+    ``ending``: how the set ends once all its members have ended.
+    """
 
     total: int  # members; for a study, the most that it may need
     started: int = 0

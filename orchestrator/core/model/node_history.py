@@ -55,7 +55,10 @@ class TrialMove:
 
 @dataclass(frozen=True)
 class MoveResult:
-    """``node_id``: the node that the job left if the move ``has_helped``, else its successor."""
+    """The outcome of a trial move.
+
+    ``node_id``: the node that the job left if the move ``has_helped``, else its successor.
+    """
 
     node_id: str
     at: float
@@ -65,6 +68,8 @@ class MoveResult:
 
 @dataclass(frozen=True)
 class NodeHistory:
+    """What a job remembers about its nodes and speed, over all attempts."""
+
     crashes: tuple[CrashRecord, ...] = ()
     incidents_seen: tuple[int, int, int] = (0, 0, 0)  # key of the newest one in ``crashes``
     speed: SpeedSamples = SpeedSamples()

@@ -23,6 +23,8 @@ INTERRUPTED = (Bucket.RECOVERY, Bucket.REPEATED_STEPS, Bucket.MOVING)
 
 @dataclass(frozen=True)
 class ProgressTotals:
+    """A number of steps, and the seconds spent stepping, pausing and interrupted."""
+
     steps: float = 0.0
     stepping_s: float = 0.0
     pausing_s: float = 0.0
@@ -51,7 +53,7 @@ class SnapshotLag:
 
     @classmethod
     def of(cls, ranks: Sequence[RankReport]) -> SnapshotLag | None:
-        """Return None unless all nodes report it.
+        """Return the worst lag among the nodes; None unless all report it.
 
         Each one counts from its own step, because their reports differ in age.
         """
@@ -72,9 +74,10 @@ class SnapshotLag:
 
 @dataclass(frozen=True)
 class JobPace:
-    """``total``: over the whole job.
+    """How fast a job advances.
 
-    ``recent``: the same with less weight on old steps. ``counted``: the part from ``attempt``.
+    ``total``: over the whole job. ``recent``: the same with less weight on old steps. ``counted``:
+    the part from ``attempt``.
     """
 
     total: ProgressTotals = ProgressTotals()

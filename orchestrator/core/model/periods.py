@@ -47,9 +47,10 @@ class HardwareShare:
 
 @dataclass(frozen=True)
 class LedgerPeriod:
-    """``start``: the attempt's creation time plus all earlier periods, in Unix seconds.
+    """A stretch of time in which an attempt held the same hardware.
 
-    ``steps``: new steps.
+    ``start``: the attempt's creation time plus all earlier periods, in Unix seconds. ``steps``: new
+    steps.
     """
 
     number: int

@@ -13,9 +13,10 @@ ANY_TYPE = "any"  # the quota for all GPU types that have none of their own
 
 @dataclass(frozen=True)
 class Project:
-    """``quota``: guaranteed GPUs by type; empty: it has none.
+    """A project's quota, limits and access settings.
 
-    ``limit``: most GPUs at a time, including borrowed ones.
+    ``quota``: guaranteed GPUs by type; empty: it has none. ``limit``: most GPUs at a time,
+    including borrowed ones.
 
     ``weight``: its share of idle GPUs among the borrowers. ``paths``: the only folders and buckets
     that its jobs may name; empty: all that are no other project's. ``unix_user``: the account that

@@ -75,7 +75,10 @@ class SchedulerConfig:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SchedulerWorkload:
-    """``level``, ``overdue``: see ``SchedulerConfig``."""
+    """What the scheduler knows about any job, waiting or running.
+
+    ``level``, ``overdue``: see ``SchedulerConfig``.
+    """
 
     id: str
     need: NodeRequirements
@@ -109,7 +112,10 @@ class PlacementRequest(SchedulerWorkload):
 
     @cached_property
     def shape(self) -> tuple[object, ...]:
-        """If a request gets nothing, neither does one of the same shape behind it."""
+        """A key that is equal for requests with the same needs.
+
+        If a request gets nothing, neither does one of the same shape behind it.
+        """
         return _intern(
             self.project,
             self.need,

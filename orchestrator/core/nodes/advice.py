@@ -46,7 +46,10 @@ class NodeStatus(StrEnum):
 
 @dataclass(frozen=True)
 class NodeAdvice:
-    """``since``: Unix seconds. The texts are whole sentences; None: there is nothing to say."""
+    """A node's status, explained to its operator.
+
+    ``since``: Unix seconds. The texts are whole sentences; None: there is nothing to say.
+    """
 
     status: NodeStatus
     since: float

@@ -190,7 +190,9 @@ class FinishedCheck:
 
 @dataclass(frozen=True)
 class NodeRecord:
-    """People own ``manual`` and KeepStep owns ``automatic``, so a node that heals does not lose an
+    """What KeepStep stores about a node.
+
+    People own ``manual`` and KeepStep owns ``automatic``, so a node that heals does not lose an
     operator's cordon.
     """
 
@@ -227,7 +229,10 @@ class NodeRecord:
         return (*self.seen.siblings, self.seen)
 
     def is_held(self, busy: Collection[str]) -> bool:
-        """``busy``: Ray ids of the nodes that jobs hold."""
+        """Return whether a job holds one of the machine's workers.
+
+        ``busy``: Ray ids of the nodes that jobs hold.
+        """
         return any(worker.id in busy for worker in self.workers)
 
     @property

@@ -45,7 +45,10 @@ def proof_trigger(record: NodeRecord | None, report: HealthReport | None) -> Has
 
 
 def awaits_proof(record: NodeRecord, node_id: str, proofs: Mapping[str, StorageProof]) -> bool:
-    """A new server repeats all proofs, but jobs wait only for a worker's first one."""
+    """Return whether jobs must wait for this worker's storage proof.
+
+    A new server repeats all proofs, but jobs wait only for a worker's first one.
+    """
     return node_id in proofs and node_id not in record.storage_tried
 
 

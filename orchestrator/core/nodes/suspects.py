@@ -115,7 +115,7 @@ def add_strikes(
 
 
 def add_move_strike(change: NodeChange, job: Job, result: MoveResult, is_busy: bool) -> None:
-    """Count that ``job`` is well since it left this node.
+    """Give this node a strike because ``job`` has run well since it left.
 
     If other jobs hold the node, they may have slowed it down.
     """

@@ -30,7 +30,10 @@ CORDONS = (NoticeEvent.NODE_CORDONED, NoticeEvent.NODE_DRAINING, NoticeEvent.NOD
 
 @dataclass(frozen=True)
 class NotificationDigest:
-    """``notification`` speaks for the ``parts``. ``keys``: their topic and episodes."""
+    """One message that combines waiting notifications.
+
+    ``notification`` speaks for the ``parts``. ``keys``: their topic and episodes.
+    """
 
     notification: Notification
     parts: tuple[Notification, ...] = ()

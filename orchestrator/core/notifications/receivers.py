@@ -144,7 +144,7 @@ class DeliveryResult:
 
 @dataclass(frozen=True)
 class NotificationReceiver:
-    """``events``: empty for all.
+    """A target of notifications. ``events``: empty for all.
 
     ``service``: the scheme of its URL. ``sealed``: its URL and signing secret; None for the
     setting.

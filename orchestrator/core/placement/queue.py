@@ -37,9 +37,10 @@ QueueResponses = dict[str, JobPlacement | WaitExplanation]  # by job id
 
 @dataclass(frozen=True)
 class QueueDecision:
-    """``answers``: for waiting jobs by id, except those without news.
+    """The result of one scheduling pass over the queue.
 
-    ``schedule``: None if the scheduler did not run.
+    ``answers``: for waiting jobs by id, except those without news. ``schedule``: None if the
+    scheduler did not run.
     """
 
     answers: dict[str, JobPlacement | WaitExplanation]

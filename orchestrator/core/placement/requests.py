@@ -53,7 +53,9 @@ def standing_changes_at(
 
 
 def min_nodes_to_start(job: Job) -> int:
-    """A job starts small unless its script, or a checkpoint that we know nothing about, may need
+    """Return the fewest nodes on which the job may start.
+
+    A job starts small unless its script, or a checkpoint that we know nothing about, may need
     all nodes.
     """
     resources = job.spec.resources

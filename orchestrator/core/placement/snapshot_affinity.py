@@ -28,6 +28,8 @@ CANNOT_START = (Reason.CANNOT_START, Reason.START_TIMEOUT, Reason.PROCESSES_STUC
 
 
 class SnapshotAffinity:
+    """Steers waiting jobs back to the nodes that keep their snapshots."""
+
     def __init__(self, world: ClusterView, now: float) -> None:
         self._world = world
         self._now = now

@@ -61,7 +61,7 @@ class SteadyJob(NamedTuple):
 
 
 class RestingJobs:
-    """Mappings are by job id.
+    """Remembers the unchanged jobs that a plan can skip. Mappings are by job id.
 
     Those in the queue still go through the scheduler, with their ``requests`` and their saved
     ``answers``.

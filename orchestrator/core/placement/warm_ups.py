@@ -46,9 +46,10 @@ class WarmUpSite(NamedTuple):
 
 @dataclass(frozen=True)
 class WarmUpState:
-    """``due_at``: when to repeat it, in Unix seconds.
+    """The state of one workload's warm-up on one node.
 
-    ``setbacks``: failures and lost launchers in a row.
+    ``due_at``: when to repeat it, in Unix seconds. ``setbacks``: failures and lost launchers in a
+    row.
     """
 
     due_at: float = math.inf
@@ -74,7 +75,7 @@ class WarmUpState:
         return WarmUpState(now + max(pause_s, PAUSE_FACTOR * wasted_s), False, self.setbacks + 1)
 
     def interrupt(self, now: float) -> WarmUpState:
-        """Its time so far does not lengthen the pause."""
+        """Reset the start time, so that the time so far does not lengthen the retry pause."""
         return replace(self, started_at=now)
 
     def lose_launcher(self, now: float) -> WarmUpState:
@@ -92,7 +93,10 @@ class WarmRequest:
 
 
 def warm_up_key(job: Job) -> WarmUpKey:
-    """The members of a sweep count as one workload, because parameters rarely change imports."""
+    """Return the key under which jobs share a warm-up.
+
+    The members of a sweep count as one workload, because parameters rarely change imports.
+    """
     spec = job.spec
     program = job.member_of or (spec.command, tuple(spec.env.items()), tuple(spec.secrets))
     return WarmUpKey(

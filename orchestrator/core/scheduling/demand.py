@@ -17,7 +17,9 @@ MOST_WANTED = 2048
 
 
 def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> ClusterDemand:
-    """Include the jobs that run, because the autoscaler compares the demand with all resources,
+    """Return what the cluster must have so that its waiting jobs can start.
+
+    Include the jobs that run, because the autoscaler compares the demand with all resources,
     used or not.
 
     More nodes do not help a job at its project's limit or quota, so such a job does not count.

@@ -76,7 +76,10 @@ def explain_schedule(
 
 
 class _WaitExplainer:
-    """Words each reason once, because many jobs wait for the same one."""
+    """Explains why jobs wait.
+
+    Words each reason once, because many jobs wait for the same one.
+    """
 
     def __init__(self, decided: SchedulingResult, jobs: Mapping[str, Job]) -> None:
         self._decided = decided

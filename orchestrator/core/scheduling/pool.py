@@ -42,7 +42,10 @@ class NodeCapacity:
 
 
 class NodePool:
-    """Columns are nodes, ordered by id. Rows are resources, the scarcest first."""
+    """The capacity and labels of all nodes, as arrays.
+
+    Columns are nodes, ordered by id. Rows are resources, the scarcest first.
+    """
 
     def __init__(self, nodes: Sequence[NodeCapacity]) -> None:
         self.nodes = sorted(nodes, key=lambda node: node.id)
@@ -312,7 +315,7 @@ class NodePool:
         return [self.nodes[column].id for column in columns.tolist()]
 
     def most(self, nodes: NodeMask, selector: NodeSelector) -> int:
-        """Return the most of these nodes that are in one domain."""
+        """Return the largest number of these nodes that share a domain."""
         values, numbers = self._numbered(selector.same)
         return int(
             np.count_nonzero(nodes)

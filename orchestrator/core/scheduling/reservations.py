@@ -20,9 +20,10 @@ from orchestrator.core.scheduling.victims import CappedRequest
 
 
 class BackfillReservation:
-    """``outlook``: the capacity that ``bid`` could get by preempting.
+    """Keeps capacity for a waiting job, so that smaller jobs cannot starve it.
 
-    ``ending``: the holders that it cannot preempt, with a known end.
+    ``outlook``: the capacity that ``bid`` could get by preempting. ``ending``: the holders that it
+    cannot preempt, with a known end.
     """
 
     def __init__(

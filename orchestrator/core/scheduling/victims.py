@@ -57,8 +57,8 @@ class VictimSelection(NamedTuple):
 def list_candidates(
     bid: CappedRequest, shares: QuotaAccounts, now: float
 ) -> list[list[PreemptionCandidate]]:
-    """Return the seats that ``bid`` may take, in tiers: idle spares, borrowers, jobs within the
-    quota, jobs in their minimum run.
+    """Return the candidates that ``bid`` may take, in tiers: idle spares, borrowers, jobs within
+    the quota, jobs in their minimum run.
     """
     tiers: dict[tuple[int, ...], list[PreemptionCandidate]] = {}
     own = shares.of(bid.request.project)
@@ -171,9 +171,9 @@ def choose_victims(
     tiers: Callable[[], CandidateTiers],
     barred: Collection[str],
 ) -> VictimSelection | None:
-    """Return ``count`` nodes and the seats to take there.
+    """Return ``count`` nodes and the candidates to take there.
 
-    Both pools are outlooks; the offered seats become free in ``after``.
+    Both pools are outlooks; the offered candidates become free in ``after``.
     """
     offered: list[PreemptionCandidate] = []
     for tier in _after_none(tiers):

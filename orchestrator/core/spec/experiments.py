@@ -167,7 +167,7 @@ class Sweep(SpecSection):
 
     @property
     def combinations(self) -> int | None:
-        """None if a parameter is continuous."""
+        """The number of parameter combinations; None if a parameter is continuous."""
         return (
             math.prod(len(list_choices(parameter) or ()) for parameter in self.parameters.values())
             or None

@@ -617,7 +617,7 @@ def split_secret_values(spec: JobSpec) -> tuple[JobSpec, dict[str, str]]:
 
 
 def dump_spec(spec: JobSpec) -> dict[str, Any]:
-    """Return a spec ``split_secret_values`` as plain JSON values."""
+    """Return a spec from ``split_secret_values`` as plain JSON values."""
     return spec.model_dump(mode="json")
 
 

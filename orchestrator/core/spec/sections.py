@@ -1,6 +1,6 @@
 """The sections of the job spec, with their limits.
 
-Rules that span sections are in ``spec``. PURE.
+Rules that span sections are in ``job_spec``. PURE.
 """
 
 from __future__ import annotations

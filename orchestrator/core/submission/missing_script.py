@@ -25,7 +25,10 @@ SEND_CODE = (
 
 @dataclass(frozen=True)
 class MissingScript:
-    """``message`` ends with the remedy. Without ``refuses``, it is a warning."""
+    """A finding that a job's code lacks its script.
+
+    ``message`` ends with the remedy. Without ``refuses``, it is a warning.
+    """
 
     message: str
     refuses: bool

@@ -27,10 +27,10 @@ class ReferenceKind(StrEnum):
 
 @dataclass(frozen=True)
 class DataReference:
-    """``source``: a job's id, ``upload://ID`` or a bundle's sha256.
+    """A job's need for a checkpoint, output, upload or bundle.
 
-    ``checkpoint``: the name of a checkpoint's folder in that job,
-    or ALL_CHECKPOINTS.
+    ``source``: a job's id, ``upload://ID`` or a bundle's sha256. ``checkpoint``: the name of a
+    checkpoint's folder in that job, or ALL_CHECKPOINTS.
     """
 
     kind: ReferenceKind

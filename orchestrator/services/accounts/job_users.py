@@ -34,6 +34,8 @@ def find_file_user(project: Project) -> FileUser | None:
 
 
 class JobUsers:
+    """Finds the Unix user with whose rights the server opens a job's files."""
+
     def __init__(self, projects: SqlProjects) -> None:
         self._projects = projects
         self._cached = functools.lru_cache(maxsize=1024)(self._read)

@@ -29,7 +29,9 @@ def list_upload_ids(spec: JobSpec) -> dict[str, str]:
 
 
 class OwnershipService(ScopedService):
-    """An item is the sha256 of a bundle or the id of an upload.
+    """Tracks who may use each bundle and upload.
+
+    An item is the sha256 of a bundle or the id of an upload.
 
     Every method can raise Unavailable.
     """
@@ -81,7 +83,7 @@ class OwnershipService(ScopedService):
         return None if own is None else self._store.items_of({*own, self._sender})
 
     def require_sole(self, item: str, is_complete: bool) -> None:
-        """Raises ForbiddenError if the item also belongs to others.
+        """Raise ForbiddenError if the item also belongs to others.
 
         A mere sender can neither delete a complete upload nor prevent that.
         """

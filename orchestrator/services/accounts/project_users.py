@@ -26,10 +26,10 @@ from workers.storage.folders import local_path
 
 
 class ProjectUsers:
-    """``uids``: the range for new projects.
+    """Chooses the Unix user of each project's jobs.
 
-    ``isolate_admins``: every project gets one with its first job. Every method can raise
-    Unavailable.
+    ``uids``: the range for new projects. ``isolate_admins``: every project gets one with its first
+    job. Every method can raise Unavailable.
     """
 
     def __init__(

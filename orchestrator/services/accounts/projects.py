@@ -25,7 +25,10 @@ from orchestrator.services.accounts.project_users import ProjectUsers
 
 @dataclass(frozen=True)
 class ProjectView:
-    """``used``: GPUs by the name of the quota that they count against."""
+    """A project with its GPU usage and job counts.
+
+    ``used``: GPUs by the name of the quota that they count against.
+    """
 
     project: Project
     used: Counter[str]
@@ -55,7 +58,9 @@ class ProjectView:
 
 
 class ProjectService(ScopedService):
-    """Everyone may read these figures, because they explain why jobs wait.
+    """Manages projects and reports their usage.
+
+    Everyone may read these figures, because they explain why jobs wait.
 
     Every method can raise Unavailable.
     """
@@ -85,7 +90,7 @@ class ProjectService(ScopedService):
         return sorted(views.values(), key=lambda view: view.project.name)
 
     def one(self, name: str) -> ProjectView:
-        """Raises NotFoundError ``project_not_found``."""
+        """Return the project with this name. Raises NotFoundError ``project_not_found``."""
         view = next((view for view in self.all() if view.project.name == name), None)
         if view is None:
             raise NotFoundError(
@@ -172,7 +177,7 @@ class ProjectService(ScopedService):
         return gaps
 
     def remove(self, name: str) -> None:
-        """Raises NotFoundError, RefusedError ``project_in_use``.
+        """Remove an unused project. Raises NotFoundError, RefusedError ``project_in_use``.
 
         A later project of that name would get what this one leaves behind.
         """

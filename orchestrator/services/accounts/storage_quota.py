@@ -12,7 +12,9 @@ from orchestrator.principal import Principal
 
 
 class StorageQuota:
-    """An item is the sha256 of a bundle or the id of an upload.
+    """Enforces a user's limit of stored bytes.
+
+    An item is the sha256 of a bundle or the id of an upload.
 
     Sizes are in bytes. Methods raise Unavailable. Check, store and record in one call to a thread.
     Otherwise a client could skip the record by disconnecting.

@@ -30,7 +30,7 @@ MOST_TOKENS = 100  # of one user
 
 
 class UserService(ScopedService):
-    """Routes have checked that only admins manage users.
+    """Manages users and their tokens. Routes have checked that only admins manage users.
 
     Every method raises Unavailable if the database does not respond.
     """

@@ -31,7 +31,7 @@ NO_FOLDER = (
 
 @dataclass
 class BackupReconciliation:
-    """Ids of jobs.
+    """The result of updating a restored database from storage, as job ids.
 
     ``continuing``: the next server runs them. ``missing``: their folders are gone. ``unknown``:
     they have a folder in the server's storage, but are not in the backup. ``unreadable``: why their

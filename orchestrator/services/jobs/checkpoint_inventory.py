@@ -19,6 +19,8 @@ _log = logging.getLogger(__name__)
 
 
 class InventoryUpdater:
+    """Updates the list of a job's checkpoints from storage."""
+
     def __init__(
         self, store: JobStore, stored: StoredCheckpoints, folder_of: Callable[[Job], str]
     ) -> None:

@@ -26,7 +26,10 @@ CURVES_S = 5.0
 
 
 class ReportService:
-    """Expects jobs that the caller may view. Raises Unavailable."""
+    """Builds the reports of sweeps and studies.
+
+    Expects jobs that the caller may view. Raises Unavailable.
+    """
 
     def __init__(
         self, store: SqlStore, costs: CostService, measurements: MeasurementReader
@@ -37,7 +40,10 @@ class ReportService:
         self._calls = BoundedExecutor(16)
 
     def report(self, job: Job, limit: int) -> Report:
-        """``limit``: the most members of a sweep. Raises RefusedError ``not_a_set``."""
+        """Return what a sweep or study has found so far.
+
+        ``limit``: the most members of a sweep. Raises RefusedError ``not_a_set``.
+        """
         if job.set_state is None:
             raise RefusedError(
                 "not_a_set",

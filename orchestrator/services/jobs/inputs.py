@@ -30,7 +30,10 @@ class _UnusableInputError(Exception):
 
 
 class InputChecks:
-    """``one_machine``: the nodes see the same paths as the server."""
+    """Checks and resolves the inputs of a new job.
+
+    ``one_machine``: the nodes see the same paths as the server.
+    """
 
     def __init__(self, roots: StorageLayout, one_machine: bool) -> None:
         self._roots = roots

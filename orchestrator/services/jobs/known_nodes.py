@@ -19,6 +19,8 @@ FRESH_S = 5.0  # so that a burst of submits reads the nodes once
 
 
 class KnownNodes:
+    """Finds out from the saved nodes whether a job could ever run."""
+
     def __init__(self, store: SqlStore, clock: WallClock) -> None:
         self._store = store
         self._clock = clock

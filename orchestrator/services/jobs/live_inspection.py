@@ -32,7 +32,9 @@ LongText = Annotated[str, ValueLimits(4 << 20)]
 
 
 class LiveJobService:
-    """Acts for the principal of ``service``.
+    """Reads the stacks of a running job, and runs commands beside its ranks.
+
+    Acts for the principal of ``service``.
 
     Calls about an open command raise NotFoundError ``exec_not_found``.
     """

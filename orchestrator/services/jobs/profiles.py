@@ -36,7 +36,10 @@ _LATEST = 1e11  # Unix seconds that still make a date
 
 
 class ProfileService(ScopedService):
-    """``folder_of`` returns the URL of a job's folder. Reading raises OSError if storage fails."""
+    """Starts, lists and reads the profiles of jobs.
+
+    ``folder_of`` returns the URL of a job's folder. Reading raises OSError if storage fails.
+    """
 
     def __init__(
         self, groups: GroupBackend, clock: WallClock, folder_of: Callable[[Job], str]

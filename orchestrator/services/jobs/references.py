@@ -52,7 +52,7 @@ _REFUSALS = {
 
 
 class DataReferences(ScopedService):
-    """Every method can raise Unavailable.
+    """Protects the data that jobs still need. Every method can raise Unavailable.
 
     Those that ask about needed data raise RefusedError ``checkpoint_in_use`` or ``input_in_use``.
     """

@@ -34,9 +34,10 @@ BATCH = 500  # jobs deleted per run
 
 
 class RetentionLoop:
-    """``keep_days``: None keeps ended jobs forever.
+    """Deletes old jobs, unused bundles and abandoned uploads.
 
-    ``leads`` returns whether this server is the leader.
+    ``keep_days``: None keeps ended jobs forever. ``leads`` returns whether this server is the
+    leader.
     """
 
     def __init__(

@@ -367,7 +367,7 @@ class JobService(ScopedService):
 
 
 def require_verb_allowed(verb: JobVerb, job: Job) -> None:
-    """Raises RefusedError if the job's state does not allow ``verb``."""
+    """Raise RefusedError if the job's state does not allow ``verb``."""
     found = find_verb_effect(verb, job)
     if not isinstance(found, VerbEffect):
         raise RefusedError(
@@ -376,7 +376,7 @@ def require_verb_allowed(verb: JobVerb, job: Job) -> None:
 
 
 def require_ranks(job: Job) -> Job:
-    """Raises RefusedError ``job_not_running`` for a set."""
+    """Return the job, or raise RefusedError ``job_not_running`` for a set, which has no ranks."""
     if job.set_state is not None:
         raise RefusedError(
             "job_not_running",

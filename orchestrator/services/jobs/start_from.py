@@ -27,6 +27,8 @@ NEWEST = 200  # how many checkpoints to search for an intact one
 
 
 class OriginResolver:
+    """Finds the checkpoint from which a new job starts."""
+
     def __init__(self, queries: JobQueries, inventory: InventoryUpdater) -> None:
         self._queries = queries
         self._inventory = inventory

@@ -35,7 +35,10 @@ AFTER_ERROR_S = 20.0
 
 
 class NotificationDispatcher:
-    """``fence`` returns this server's fence, or None if it does not lead."""
+    """Sends saved notifications to their targets.
+
+    ``fence`` returns this server's fence, or None if it does not lead.
+    """
 
     def __init__(
         self,

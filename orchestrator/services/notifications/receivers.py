@@ -38,7 +38,7 @@ LOCKED = (
 
 
 class ReceiverService(ScopedService):
-    """``webhook_url``: the setting.
+    """Manages and tests the targets of notifications. ``webhook_url``: the setting.
 
     Every method can raise Unavailable, and those that take a name NotFoundError
     ``target_not_found``.
@@ -108,7 +108,7 @@ class ReceiverService(ScopedService):
         return target
 
     def remove(self, name: str) -> None:
-        """Raises RefusedError."""
+        """Remove a target. Raises RefusedError."""
         self._calls.pop(self._changeable(name).id, None)
         self._outbox.remove_target(name)
 

@@ -33,7 +33,7 @@ _BY = {name: _WITH_USER.where(TOKENS.c[name] == bindparam("given")) for name in 
 
 
 class SqlAccounts:
-    """Every method is one transaction.
+    """Stores users and their tokens. Every method is one transaction.
 
     Thread-safe. Raises Unavailable. Methods that end tokens return like ``revoke_tokens``.
     """

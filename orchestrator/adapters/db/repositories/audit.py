@@ -16,13 +16,13 @@ _ADD = insert(AUDIT).returning(AUDIT.c.id)
 
 
 class SqlAudit:
-    """Every method is one transaction. Thread-safe. Raises Unavailable."""
+    """Stores the audit log. Every method is one transaction. Thread-safe. Raises Unavailable."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     def add(self, entry: AuditRecord) -> int:
-        """Return the id of the new entry."""
+        """Add an entry and return its id."""
         with write_transaction(self._engine) as connection:
             return int(connection.execute(_ADD, encode_row(AUDIT, entry)).scalar_one())
 

@@ -26,7 +26,7 @@ class CapacitySum(NamedTuple):
 
 
 class SqlCapacity:
-    """Thread-safe. Raises Unavailable."""
+    """Reads the cluster's recorded GPU seconds. Thread-safe. Raises Unavailable."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -34,7 +34,7 @@ class SqlCapacity:
     def sums(
         self, since: float, until: float, price_changes: Collection[float]
     ) -> list[CapacitySum]:
-        """Return the oldest first.
+        """Return the GPU seconds by day and labels, oldest first.
 
         No sum reaches across one of ``price_changes``. Times are Unix seconds.
         """
@@ -71,7 +71,10 @@ class SqlCapacity:
 
 
 def add_hours(connection: Connection, hours: CapacityByHour) -> None:
-    """Only the leading server calls this, so no other can insert the same row."""
+    """Add GPU seconds to the rows of these hours.
+
+    Only the leading server calls this, so no other can insert the same row.
+    """
     for (start, labels), seconds in hours.items():
         key = {"start": start, "labels": json.dumps(dict(labels))}
         more = {name: CAPACITY.c[name] + amount for name, amount in vars(seconds).items()}

@@ -24,7 +24,7 @@ OwnerT = TypeVar("OwnerT", Job, Project)
 
 
 class SqlCostLimits:
-    """Thread-safe. Raises Unavailable."""
+    """Stores the cost limits of jobs and projects. Thread-safe. Raises Unavailable."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -37,7 +37,9 @@ class SqlCostLimits:
         notifications: Sequence[Notification] = (),
         fence: int | None = None,
     ) -> OwnerT | None:
-        """Return the owner with its new limit; None if its limit has changed since it was read.
+        """Save a cost limit with its events and notifications.
+
+        Return the owner with its new limit; None if its limit has changed since it was read.
 
         Raises LeaseLost.
         """

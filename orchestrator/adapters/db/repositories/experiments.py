@@ -62,7 +62,7 @@ _OPEN = select(JOBS).where(JOBS.c.kind.in_(("sweep", "study")), JOBS.c.state.in_
 
 
 class SqlExperiments:
-    """Thread-safe. Raises Unavailable."""
+    """Stores sweeps and studies. Thread-safe. Raises Unavailable."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -46,7 +46,7 @@ _NODE_TROUBLE = [
 
 
 class SqlFeed:
-    """Thread-safe.
+    """Reads the events of all jobs and nodes as one list. Thread-safe.
 
     Raises Unavailable. ``visible``: the conditions for the jobs that the reader may view. Everyone
     may view nodes.

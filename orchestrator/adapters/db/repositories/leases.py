@@ -30,7 +30,7 @@ _NEWEST = select(LEASES.c.fence).where(_MINE).with_for_update(read=True, key_sha
 
 
 class SqlLeases:
-    """Implements orchestrator.ports.LeaseStore."""
+    """Stores the leader's lease. Implements orchestrator.ports.LeaseStore."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -67,7 +67,7 @@ _SUMS = [func.sum(PERIODS.c[name]) for name in ("steps", *map(str, TIMED_BUCKETS
 
 
 class SqlLedger:
-    """Thread-safe. Raises Unavailable."""
+    """Reads the periods in which jobs held nodes. Thread-safe. Raises Unavailable."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -92,7 +92,7 @@ _UPDATE = update(NODES).where(
 
 
 class SqlNodes:
-    """Implements orchestrator.ports.NodeStore. Thread-safe."""
+    """Stores nodes and their history. Implements orchestrator.ports.NodeStore. Thread-safe."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -117,7 +117,7 @@ class SqlOutbox:
             return {target_id: count for target_id, count in connection.execute(_WAITING)}  # noqa: C416
 
     def add_target(self, target: NotificationReceiver) -> None:
-        """Raises RefusedError, ForbiddenError."""
+        """Save a new target. Raises RefusedError, ForbiddenError."""
         with write_transaction(self._engine) as connection:
             lock_creator(connection, target.created_with, Permission.OPERATE)
             # With this lock, the project is not removed meanwhile. A later one of that name would

@@ -72,7 +72,9 @@ class _CachedJobs:
 
 
 class OpenJobCache:
-    """Thread-safe, because a read replaces the last one whole, and can start from any
+    """Caches the reconciler's jobs, and fetches only the rows that have changed.
+
+    Thread-safe, because a read replaces the last one whole, and can start from any
     earlier one.
     """
 

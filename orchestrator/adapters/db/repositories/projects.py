@@ -39,7 +39,10 @@ _LIVE = ATTEMPTS.c.state.in_(
 
 
 class SqlProjects:
-    """Every method is one transaction. Thread-safe. Raises Unavailable."""
+    """Stores projects, and the owners of bundles and uploads.
+
+    Every method is one transaction. Thread-safe. Raises Unavailable.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -67,7 +67,7 @@ _WARNINGS = select(EVENTS).where(
 
 
 class JobQueries:
-    """Every method is one transaction.
+    """Reads jobs and their history. Every method is one transaction.
 
     Raises Unavailable if the database does not respond, UnreadableRecordError if a requested record
     is damaged. Lists skip such records. Thread-safe.

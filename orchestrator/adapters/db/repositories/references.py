@@ -67,7 +67,10 @@ _SET_STATE = TypeAdapter(ExperimentState)
 
 
 class SqlReferences:
-    """Every method is one transaction. Thread-safe. Raises Unavailable."""
+    """Stores which job needs which data.
+
+    Every method is one transaction. Thread-safe. Raises Unavailable.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -16,7 +16,9 @@ from orchestrator.errors import ForbiddenError
 
 
 def lock_creator(connection: Connection, token_id: str | None, permission: Permission) -> None:
-    """Raises ForbiddenError if the token has lost ``permission`` since its request began.
+    """Lock the creator's token and user until the transaction ends.
+
+    Raises ForbiddenError if the token has lost ``permission`` since its request began.
 
     None: the server's own token.
     """

@@ -21,7 +21,10 @@ _KEY = ("user", "item")
 
 
 class SqlStoredBytes:
-    """An item is the sha256 of a bundle or the id of an upload. Thread-safe. Raises Unavailable."""
+    """Counts the bytes that each user stores.
+
+    An item is the sha256 of a bundle or the id of an upload. Thread-safe. Raises Unavailable.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

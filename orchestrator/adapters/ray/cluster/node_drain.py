@@ -141,9 +141,10 @@ def unpark_snapshots(parking: SnapshotParking, say: Callable[[str], None]) -> It
 
 
 class NodeDrain:
-    """``node``: a running ``ray._private.node.Node``.
+    """Announces a node's shutdown, and waits until no job needs the node.
 
-    ``say`` prints a line. ``saved``: the groups whose state is known to be safe.
+    ``node``: a running ``ray._private.node.Node``. ``say`` prints a line. ``saved``: the groups
+    whose state is known to be safe.
     """
 
     def __init__(self, node: Any, limit_s: float, say: Callable[[str], None]) -> None:

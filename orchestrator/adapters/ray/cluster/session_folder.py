@@ -59,9 +59,10 @@ def empty_if_large(log: Path) -> None:
 
 
 class SessionFolder:
-    """``private``: the folder above Ray's, which only we can enter.
+    """Keeps Ray's session folder usable and small.
 
-    ``session``: Ray's folder for this start.
+    ``private``: the folder above Ray's, which only we can enter. ``session``: Ray's folder for this
+    start.
     """
 
     def __init__(self, private: Path, session: Path) -> None:
@@ -117,7 +118,7 @@ class SessionFolder:
         self._files[path] = descriptor
 
     def trim_logs(self) -> None:
-        """Raises OSError."""
+        """Remove excess logs of dead workers, and empty oversized logs. Raises OSError."""
         self._claim()
         found = {
             path: path.lstat()

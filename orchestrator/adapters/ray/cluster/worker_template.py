@@ -43,7 +43,9 @@ def main() -> None:
 
 
 def become_worker(address: str, preload: str) -> None:
-    """Return in exactly one process, which has our ``sys.argv``: a fork of the template at
+    """Start a Ray worker, from the template if possible.
+
+    Return in exactly one process, which has our ``sys.argv``: a fork of the template at
     ``address``, or else this one.
     """
     for _ in range(2):  # an outdated template gives up its address instead of forking

@@ -76,7 +76,9 @@ _GROUP = re.compile(rf"({JOB})\.(\d+)\.")
 
 
 class RayGroups:
-    """Implements orchestrator.ports.GroupBackend; needs ``session.connect``.
+    """Creates, observes and removes the Ray actors of attempts.
+
+    Implements orchestrator.ports.GroupBackend; needs ``session.connect``.
 
     Calls ``wake`` when an observed group has news. Calls to coordinators name their arguments. Ray
     cannot load the class of an older one, and then refuses positional ones.
@@ -171,7 +173,7 @@ class RayGroups:
     def existing(self, spared: Collection[str] = ()) -> set[tuple[str, int]]:
         """Return (job id, attempt) of every group that still has anything in Ray or on a node.
 
-        ``spared``: see Orphans.
+        ``spared``: see ``OrphanFinder.groups``.
         """
         return call_with_timeout(
             lambda: (

@@ -34,9 +34,10 @@ ADDING_CHECK_S = 0.5
 
 
 class RefillState(NamedTuple):
-    """``due_at``: when a node gets its next worker; None while it has one.
+    """What ``decide_refill`` remembers about a node.
 
-    ``used``: the pids of its workers that have run something.
+    ``due_at``: when a node gets its next worker; None while it has one. ``used``: the pids of its
+    workers that have run something.
     """
 
     due_at: float | None = None
@@ -74,7 +75,7 @@ def may_rest(refills: Iterable[RefillState], since_event_s: float) -> bool:
 
 
 class IdleWorkers:
-    """Needs ``session.connect``.
+    """Keeps one unused Ray worker on every node. Needs ``session.connect``.
 
     ``leads``: whether this server starts the jobs; other servers cannot use its workers. Set
     ``activity`` when a node has joined, or an actor or a task may start. Also set ``job_ends`` when

@@ -127,7 +127,7 @@ def pass_on_faults(gone: HealthReport, heir: HealthReport, rules: HealthRules) -
 
 
 class RayMonitors:
-    """Needs ``session.connect``.
+    """Runs and polls the nodes' monitor actors. Needs ``session.connect``.
 
     ``here``: the whole cluster runs on this machine, so its head needs no monitor of its own.
 

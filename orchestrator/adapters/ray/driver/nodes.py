@@ -1,4 +1,4 @@
-"""The Nodes port over Ray. A lost node stays listed as UNREACHABLE for ``SHOW_LOST_S`` seconds."""
+"""NodeBackend over Ray. A lost node stays listed as UNREACHABLE for ``SHOW_LOST_S`` seconds."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _RAY_NAMES = {CPUS: "CPU", GPUS: "GPU", MEMORY: "memory"}
 
 
 class RayNodes:
-    """Needs ``session.connect``.
+    """Lists Ray's nodes, and asks its autoscaler for more. Needs ``session.connect``.
 
     ``listing``: the monotonic time at which ``nodes`` last asked Ray, and Ray's answer.
     """
@@ -87,7 +87,7 @@ class RayNodes:
         return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))
 
     def ask_for(self, demand: ClusterDemand) -> None:
-        """Raises Unavailable."""
+        """Pass the demand to Ray's autoscaler. Raises Unavailable."""
         from ray.autoscaler.sdk import request_resources
 
         needs = [need for need, count in demand for _ in range(count)]

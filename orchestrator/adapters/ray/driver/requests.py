@@ -56,6 +56,8 @@ class DriverRequest(ABC, Generic[Response]):
 
 @dataclass(frozen=True)
 class ObserveGroupsRequest(DriverRequest[dict[tuple[str, int], GroupView]]):
+    """Reads the state of groups."""
+
     keys: Sequence[tuple[str, int]]
     fence: int | None
 
@@ -68,6 +70,8 @@ class ObserveGroupsRequest(DriverRequest[dict[tuple[str, int], GroupView]]):
 
 @dataclass(frozen=True)
 class ListGroupsRequest(DriverRequest[set[tuple[str, int]]]):
+    """Lists the groups that still exist."""
+
     limit_s = 8.0
     is_frequent = True
 
@@ -77,6 +81,8 @@ class ListGroupsRequest(DriverRequest[set[tuple[str, int]]]):
 
 @dataclass(frozen=True)
 class CreateGroupRequest(DriverRequest[None]):
+    """Creates an attempt's group."""
+
     spec: GroupSpec
     secrets: Secrets
     fence: int
@@ -89,6 +95,8 @@ class CreateGroupRequest(DriverRequest[None]):
 
 @dataclass(frozen=True)
 class ReviseGroupRequest(DriverRequest[None]):
+    """Passes changed budgets and secrets to a coordinator."""
+
     spec: GroupSpec
     secrets: Secrets
     fence: int
@@ -101,6 +109,8 @@ class ReviseGroupRequest(DriverRequest[None]):
 
 @dataclass(frozen=True)
 class PassGrantRequest(DriverRequest[None]):
+    """Gives a running group new nodes."""
+
     spec: GroupSpec
     grant: Grant
     fence: int
@@ -113,6 +123,8 @@ class PassGrantRequest(DriverRequest[None]):
 
 @dataclass(frozen=True)
 class EndGroupRequest(DriverRequest[None]):
+    """Asks a coordinator to end its ranks."""
+
     job_id: str
     attempt: int
     grace_s: float
@@ -130,6 +142,8 @@ class EndGroupRequest(DriverRequest[None]):
 
 @dataclass(frozen=True)
 class RemoveGroupRequest(DriverRequest[bool]):
+    """Removes what is left of a group."""
+
     job_id: str
     attempt: int
     fence: int
@@ -143,6 +157,8 @@ class RemoveGroupRequest(DriverRequest[bool]):
 
 @dataclass(frozen=True)
 class StartProfileRequest(DriverRequest[None]):
+    """Starts a profile of a rank."""
+
     job_id: str
     attempt: int
     profile: Profile
@@ -155,6 +171,8 @@ class StartProfileRequest(DriverRequest[None]):
 
 @dataclass(frozen=True)
 class InjectFaultRequest(DriverRequest[str]):
+    """Injects a drill's fault."""
+
     job_id: str
     attempt: int
     fault: str
@@ -168,6 +186,8 @@ class InjectFaultRequest(DriverRequest[str]):
 
 @dataclass(frozen=True)
 class ReadStacksRequest(DriverRequest[dict[int, str]]):
+    """Reads the stack of each rank."""
+
     job_id: str
     attempt: int
 
@@ -179,6 +199,8 @@ class ReadStacksRequest(DriverRequest[dict[int, str]]):
 
 @dataclass(frozen=True)
 class OpenExecRequest(DriverRequest[tuple[int, str]]):
+    """Prepares a command beside a rank."""
+
     job_id: str
     attempt: int
     order: ExecOrder
@@ -191,6 +213,8 @@ class OpenExecRequest(DriverRequest[tuple[int, str]]):
 
 @dataclass(frozen=True)
 class CallExecRequest(DriverRequest[Any]):
+    """Reads from, writes to or ends an open command."""
+
     job_id: str
     attempt: int
     node: int
@@ -207,6 +231,8 @@ class CallExecRequest(DriverRequest[Any]):
 
 @dataclass(frozen=True)
 class WarmUpRequest(DriverRequest[str | None]):
+    """Gets a free node ready for a job."""
+
     spec: GroupSpec
     secrets: Secrets
 
@@ -218,6 +244,8 @@ class WarmUpRequest(DriverRequest[str | None]):
 
 @dataclass(frozen=True)
 class EndWarmUpRequest(DriverRequest[None]):
+    """Ends a node's warm-up."""
+
     node_id: str
 
     limit_s = 7.0
@@ -228,6 +256,8 @@ class EndWarmUpRequest(DriverRequest[None]):
 
 @dataclass(frozen=True)
 class ListNodesRequest(DriverRequest[tuple[Node, ...]]):
+    """Lists living and recently lost nodes."""
+
     limit_s = 8.0
     is_frequent = True
 
@@ -237,6 +267,8 @@ class ListNodesRequest(DriverRequest[tuple[Node, ...]]):
 
 @dataclass(frozen=True)
 class AutoscaleRequest(DriverRequest[None]):
+    """Passes the jobs' demand to the autoscaler."""
+
     demand: ClusterDemand
 
     limit_s = 13.0
@@ -247,6 +279,8 @@ class AutoscaleRequest(DriverRequest[None]):
 
 @dataclass(frozen=True)
 class ReadHealthRequest(DriverRequest[dict[str, HealthReport]]):
+    """Reads the monitors' newest reports."""
+
     config: HealthConfig
     storage: str
     memories: Mapping[str, str]
@@ -261,6 +295,8 @@ class ReadHealthRequest(DriverRequest[dict[str, HealthReport]]):
 
 @dataclass(frozen=True)
 class ClearConditionsRequest(DriverRequest[HealthReport]):
+    """Ends a node's conditions of one type, or all."""
+
     node: str
     condition_type: str | None
 
@@ -272,6 +308,8 @@ class ClearConditionsRequest(DriverRequest[HealthReport]):
 
 @dataclass(frozen=True)
 class CheckNodeRequest(DriverRequest[tuple[CheckResult, ...]]):
+    """Runs the active checks on a node."""
+
     node: str
     level: CheckLevel
 
@@ -283,6 +321,8 @@ class CheckNodeRequest(DriverRequest[tuple[CheckResult, ...]]):
 
 @dataclass(frozen=True)
 class CheckPairRequest(DriverRequest[CheckResult]):
+    """Checks the network between two nodes."""
+
     pair: NodePair
     use_gpus: bool
 
@@ -294,6 +334,8 @@ class CheckPairRequest(DriverRequest[CheckResult]):
 
 @dataclass(frozen=True)
 class ProveStorageRequest(DriverRequest[str | None]):
+    """Asks a node to prove that it shares the storage."""
+
     node_id: str
     url: str
     nonce: str

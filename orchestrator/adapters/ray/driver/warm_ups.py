@@ -31,7 +31,7 @@ CLEANING_S = 60.0  # after a warm-up, a search for orphans may still report its 
 
 
 class RayWarmUps:
-    """Implements orchestrator.ports.WarmUpBackend.
+    """Runs each warm-up in a Ray actor. Implements orchestrator.ports.WarmUpBackend.
 
     ``owner``: the installation. ``warm``: the frameworks that nodes may keep imported.
     """

@@ -111,7 +111,9 @@ def build_compared_specs(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 
 
 def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
-    """The jobs take turns, so that a busy hour does not hit only one.
+    """Return the specs of each job's trials, by name.
+
+    The jobs take turns, so that a busy hour does not hit only one.
 
     Each repeat has another seed.
     """

@@ -55,7 +55,10 @@ MAX_SERIES = 200_000  # paths, added up over the ranks
 
 @dataclass(frozen=True)
 class StateDifference:
-    """``expected`` and ``found`` are single values as text, or None."""
+    """One entry of a rank's state that differs between trials.
+
+    ``expected`` and ``found`` are single values as text, or None.
+    """
 
     step: int
     rank: int
@@ -68,7 +71,10 @@ class StateDifference:
 
 @dataclass(frozen=True)
 class ComparedRuns:
-    """``resumed``: the steps from which ``disturbed`` continued, in ascending order."""
+    """The states of two undisturbed trials and a disturbed one.
+
+    ``resumed``: the steps from which ``disturbed`` continued, in ascending order.
+    """
 
     undisturbed: TrialStates
     repeated: TrialStates
@@ -78,10 +84,11 @@ class ComparedRuns:
 
 @dataclass(frozen=True)
 class DifferenceReport:
-    """``first``: the differences at the first step that has any, the likely cause first.
+    """Where a disturbed trial differs from the undisturbed ones.
 
-    ``noise``: the first one that affects training
-    without a restart. ``ignored``: paths that differ without an effect.
+    ``first``: the differences at the first step that has any, the likely cause first. ``noise``:
+    the first one that affects training without a restart. ``ignored``: paths that differ without an
+    effect.
     """
 
     first: Sequence[StateDifference]

@@ -57,9 +57,10 @@ class ComparedJob:
 
 @dataclass(frozen=True)
 class EqualWork:
-    """``steps``: of the full run, by the job's letter and for each of its trials.
+    """How many steps each compared job needs for the same work.
 
-    ``text`` completes "Each job is priced for".
+    ``steps``: of the full run, by the job's letter and for each of its trials. ``text`` completes
+    "Each job is priced for".
     """
 
     basis: str

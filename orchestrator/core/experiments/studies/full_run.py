@@ -39,8 +39,9 @@ NO_LENGTH = (
 
 @dataclass(frozen=True)
 class RunEstimate:
-    """``seconds`` and ``cost`` include ``lost_s``, the time that the expected ``failures`` take.
+    """The projected time and cost of a job's full run.
 
+    ``seconds`` and ``cost`` include ``lost_s``, the time that the expected ``failures`` take.
     ``hourly``: the price of all its nodes, with spares. It and ``cost`` are None if a price is
     missing.
     """

@@ -46,7 +46,10 @@ class CurveWindow:
 
 @dataclass(frozen=True)
 class CurveComparison:
-    """``parts_at``: first step of the first window that is outside the tolerance."""
+    """The verdict on a mixed-precision curve against its fp32 curve.
+
+    ``parts_at``: first step of the first window that is outside the tolerance.
+    """
 
     verdict: PrecisionVerdict
     message: str
@@ -59,7 +62,9 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 
 
 def conclude_study(trials: StudyContext) -> Findings:
-    """The table has about ROWS windows, always with the last one, the worst one, and the one where
+    """Compare the fp32 and mixed-precision trials, and return the findings.
+
+    The table has about ROWS windows, always with the last one, the worst one, and the one where
     the curves part.
     """
     study = trials.study

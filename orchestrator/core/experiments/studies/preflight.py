@@ -69,7 +69,10 @@ NO_PROBE = "The probe did not measure it. Look at the log of the trial `probe`."
 
 @dataclass(frozen=True)
 class PreflightCheck:
-    """``value``: the number behind ``figure``, in bytes, seconds or as a share."""
+    """One line of the preflight checklist.
+
+    ``value``: the number behind ``figure``, in bytes, seconds or as a share.
+    """
 
     name: str
     verdict: PreflightVerdict
@@ -79,7 +82,9 @@ class PreflightCheck:
 
 
 def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
-    """The trial in mixed precision is the job as it is, so it is the first of those that give the
+    """Return the specs of the checklist's trials, by name.
+
+    The trial in mixed precision is the job as it is, so it is the first of those that give the
     speed.
     """
     plain = trial_spec(spec, study, "probe")

@@ -72,10 +72,10 @@ class TrialTrace:
 
 @dataclass(frozen=True)
 class ResumeStudyResult:
-    """``step``, ``part`` and ``rank`` say where the first difference is.
+    """The verdict on whether a job resumes exactly.
 
-    ``differences``: those at that step, the likely cause first.
-    ``ignored``: paths that differ without an effect on training.
+    ``step``, ``part`` and ``rank`` say where the first difference is. ``differences``: those at
+    that step, the likely cause first. ``ignored``: paths that differ without an effect on training.
     """
 
     verdict: ResumeStudyVerdict

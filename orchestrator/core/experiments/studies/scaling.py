@@ -87,7 +87,10 @@ class ScalingPoint:
 
 
 def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
-    """The sizes take turns, so that a busy hour does not hit only one."""
+    """Return the specs of the trials for each number of nodes, by name.
+
+    The sizes take turns, so that a busy hour does not hit only one.
+    """
     names = (
         (f"{nodes}nodes{repeat}", nodes)
         for repeat in range(1, study.repeats + 1)

@@ -58,6 +58,8 @@ PricedEntries = list[tuple[LedgerEntry, HourlyRate]]
 
 @dataclass(frozen=True)
 class JobLedger:
+    """Where one job's time and money went, in total and by attempt."""
+
     job: Job
     totals: LedgerTotals
     attempts: list[tuple[Attempt, LedgerTotals]]  # without their nodes and ranks
@@ -89,9 +91,10 @@ class JobLedger:
 
 @dataclass(frozen=True)
 class UsageSubtotal:
-    """``key``: a job id, a date or a label's value; None for jobs without the label.
+    """The totals of one group in a usage report.
 
-    ``name``: only for jobs.
+    ``key``: a job id, a date or a label's value; None for jobs without the label. ``name``: only
+    for jobs.
     """
 
     key: str | None
@@ -100,7 +103,10 @@ class UsageSubtotal:
 
 
 class CostService(ScopedService):
-    """Every method raises Unavailable if the database does not respond."""
+    """Sums and forecasts what jobs cost.
+
+    Every method raises Unavailable if the database does not respond.
+    """
 
     def __init__(
         self, store: SqlStore, clock: WallClock, prices: Sequence[Price] = (), currency: str = "USD"
@@ -229,7 +235,7 @@ class CostService(ScopedService):
         )
 
     def require_prices(self) -> None:
-        """Raises InvalidSpecError if no cost limit could ever be reached."""
+        """Raise InvalidSpecError if there are no prices, so no cost limit could be reached."""
         if self.currency is None:
             raise InvalidSpecError(
                 FieldError(

@@ -34,9 +34,10 @@ END_OF_TAR = bytes(2 * tarfile.BLOCKSIZE)
 
 @dataclass(frozen=True)
 class JobFileEntry:
-    """``xxh3``: None if the file lies where the script wrote it.
+    """A file of a job that users can download.
 
-    ``stored_at``: its path in the job's folder.
+    ``xxh3``: None if the file lies where the script wrote it. ``stored_at``: its path in the job's
+    folder.
     """
 
     path: str
@@ -46,7 +47,10 @@ class JobFileEntry:
 
 
 class JobFileReader:
-    """``names``: of the job's outputs. All methods raise OSError if storage fails."""
+    """Lists and reads the files of one job.
+
+    ``names``: of the job's outputs. All methods raise OSError if storage fails.
+    """
 
     def __init__(self, job_id: str, storage_url: str, names: Iterable[str]) -> None:
         self._job_id = job_id
@@ -122,7 +126,10 @@ class JobFileReader:
                     )
 
     def get(self, path: str) -> JobFileEntry:
-        """Raises NotFoundError ``file_not_found``, and like ``below``."""
+        """Return the file at ``path``.
+
+        Raises NotFoundError ``file_not_found``, and like ``below``.
+        """
         found = next((file for file in self.below(path) if file.path == path), None)
         if found:
             return found

@@ -29,6 +29,8 @@ MOST_EVENTS = 10_000
 
 
 class MeasurementReader:
+    """Reads what the members of a set have measured."""
+
     def __init__(
         self, store: SqlStore, costs: CostService, folder_of: Callable[[Job], str]
     ) -> None:

@@ -18,7 +18,7 @@ POINTS = 500  # per metric, by default
 
 
 class MetricHistory:
-    """Empty ``names`` select all metrics.
+    """Reads a job's metrics from storage. Empty ``names`` select all metrics.
 
     Methods raise Unavailable if storage fails, and hang if it hangs.
     """
