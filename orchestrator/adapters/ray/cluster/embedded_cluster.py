@@ -59,7 +59,7 @@ from orchestrator.adapters.ray.cluster.cluster_record import (
     save_cluster,
 )
 from orchestrator.adapters.ray.cluster.cluster_starter import (
-    STARTER,
+    KNOWN_STARTERS,
     ClusterStartError,
     begin_nodes,
     launch_cluster,
@@ -255,7 +255,8 @@ class EmbeddedCluster:
             return
         self._restarted_at, cluster = time.monotonic(), load_cluster(self._state_dir)
         if cluster is None or any(
-            STARTER in read_command_line(process) for process in list_own_processes(cluster)
+            KNOWN_STARTERS.intersection(read_command_line(process))
+            for process in list_own_processes(cluster)
         ):
             return  # a previous server already restarts them
         self._raylets = find_raylets(cluster)
