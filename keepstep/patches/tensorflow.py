@@ -41,6 +41,14 @@ LEGACY_RESUME = LibraryPatch(
     "continue `fit` at the saved epoch, with its metrics",
     {"Model": "_maybe_load_initial_counters_from_ckpt train_function"},
 )
+LOCAL_REPLICA = LibraryPatch(
+    "tensorflow.local_replica",
+    "read this worker's copy of a variable without a collective",
+    {
+        "keras/src/backend/common/variables.py": "_value",
+        "tensorflow/python/distribute/values.py": "_values",
+    },
+)
 LEGACY_VARIABLES = LibraryPatch(
     "tf_keras.variables",
     "save the seeds and the optimizer settings that tf_keras does not list",

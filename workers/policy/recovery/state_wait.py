@@ -1,7 +1,8 @@
 """PURE: follows a generation whose ranks have started, but wait for their state.
 
-    Launch -> FetchState -> every node has verified the step -> AllowRestore
-                         -> a node cannot complete it -> StopRanks, and the next best state
+    LaunchGeneration -> FetchState
+        -> every node has verified the step -> AllowRestore
+        -> a node cannot complete it -> StopRanks, and the next best state
 
 Older steps and leaving nodes stay until every node has the step. A step that fails is not a failure
 of the job: it costs no restart budget and blames no node. It cannot repeat, because the step is not
