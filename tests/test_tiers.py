@@ -31,6 +31,19 @@ def test_it(name):
     if pathlib.Path("calls").read_text() == "ab":
         os._exit(1)
 """
+WAITS_FOR_THE_NEXT = """
+import pathlib, time
+
+def test_waiting():
+    deadline = time.monotonic() + 120
+    while not pathlib.Path("next").exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+    assert {passes}
+
+def test_next():
+    pathlib.Path("next").touch()
+"""
 FIRST = r"test_it.py::test_first[a b::[c]\n]"
 WORKER = ["-p", "xdist.plugin", "-n", "1"]
 EVERYTHING = Suite("all", "", [])
@@ -94,3 +107,13 @@ def test_a_killed_run_continues_and_a_finished_one_starts_over(second_runs: Path
 def test_options_that_select_no_test_fail(second_runs: Path) -> None:
     Path("test_it.py").write_text(STOPS_ONCE)
     assert not run_tier([EVERYTHING], ["-k", "typo"], second_runs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("passes", [True, False])
+def test_a_background_suite_runs_beside_the_next_and_counts(second_runs: Path, monkeypatch: pytest.MonkeyPatch, passes: bool) -> None:
+    monkeypatch.setattr("tests.tiers.LOWEST_PRIORITY", ())  # other tests keep all cores busy
+    Path("test_it.py").write_text(WAITS_FOR_THE_NEXT.format(passes=passes))
+    background = Suite("background", "", ["test_it.py::test_waiting"], in_background=True)
+    following = Suite("next", "", ["test_it.py::test_next"])
+    assert run_tier([background, following], [], second_runs) == passes

@@ -12,6 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -19,10 +20,13 @@ from pathlib import Path
 from pytest import ExitCode  # noqa: PT013
 
 MAX_SECOND_RUNS = 3
+LOWEST_PRIORITY = ("nice", "-n", "19")
 JOURNALS = Path("build/test-all")
 NEED_ALL_CORES = ("tests/cluster", "tests/api/http/test_overload.py", "tests/keepstep/frameworks/test_bottlenecks.py")
 # One worker more than the two cores that must do, because many tests mostly wait.
 IN_PARALLEL = ("-n", "3", "--dist", "worksteal", *(f"--ignore={path}" for path in NEED_ALL_CORES))
+# These have their own clock, so they can use the time in which the cluster tests wait.
+SIMULATED = ("tests/simulation", "tests/orchestrator/core/scheduling")
 RESUME_TESTS = (
     "tests/keepstep/frameworks/pytorch/test_seeker.py",
     "tests/keepstep/frameworks/pytorch/test_structure_changes.py",
@@ -50,6 +54,7 @@ class Suite:
     arguments: Sequence[str]
     environment_suffix: str = ""
     options: Sequence[str] = ()  # unlike the arguments, these also apply to second runs
+    in_background: bool = False  # runs beside the later suites, at the lowest priority
 
 
 TIERS = {
@@ -58,7 +63,8 @@ TIERS = {
         Suite("cluster", QUICK, NEED_ALL_CORES),
     ),
     "slow": (
-        Suite("parallel", SLOW, IN_PARALLEL),
+        Suite("parallel", SLOW, [*IN_PARALLEL, *(f"--ignore={path}" for path in SIMULATED)]),
+        Suite("simulated", SLOW, SIMULATED, in_background=True),
         Suite("cluster", SLOW, NEED_ALL_CORES),
         Suite("newest-stacks", "promise", ["tests/stacks"], "-newest"),
     ),
@@ -88,6 +94,8 @@ def run_suite(suite: Suite, options: Sequence[str], second_runs: Path) -> Outcom
     """
     python = f"{sys.prefix}{suite.environment_suffix}/bin/python"
     command = [python, "-m", "pytest", "-p", "tests.outcomes", "-rfEs", "-m", suite.markers, *suite.options, *options]
+    if suite.in_background:
+        command = [*LOWEST_PRIORITY, *command]
     with tempfile.NamedTemporaryFile("r", prefix="keepstep-failures-") as failures:
         status = subprocess.call([*command, f"--failures={failures.name}", *suite.arguments])
         failed = failures.read().splitlines()
@@ -113,14 +121,22 @@ def run_tier(suites: Sequence[Suite], options: Sequence[str], second_runs: Path,
     if continues:
         print(f"Leaving out the tests that passed earlier, even if the code has changed. To start over, delete {journals}.", flush=True)
     summary = []
-    outcomes = set()
-    for suite in suites:
+
+    def run_timed(suite: Suite) -> Outcome:
         journal = [f"--journal={journals / suite.name}"] if journals else []
         began = time.monotonic()
         outcome = run_suite(suite, [*options, *journal], second_runs)
         minutes = (time.monotonic() - began) / 60
         summary.append(f"{suite.name:15} {minutes:5.1f} min  {outcome}")
-        outcomes.add(outcome)
+        return outcome
+
+    with ThreadPoolExecutor() as pool:
+        runs = []
+        for suite in suites:
+            runs.append(pool.submit(run_timed, suite))
+            if not suite.in_background:
+                wait(runs[-1:])
+    outcomes = {run.result() for run in runs}
 
     print("", *summary, sep="\n")
     repeated = second_runs.read_text().splitlines()
