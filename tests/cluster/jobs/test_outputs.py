@@ -25,6 +25,7 @@ print("done")
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_download_of_outputs_survives_a_killed_server(server: Server, tmp_path: Path) -> None:
     job = server.submit({"train.py": "open('w', 'wb').write(b'0123456789' * 5_000_000)"}, framework="plain", outputs={"model": "w"})
     assert job.wait()["state"] == "SUCCEEDED"

@@ -89,6 +89,7 @@ def test_a_job_loses_two_of_three_nodes_goes_on_alone_and_grows_back(server: Ser
     job.assert_nothing_left()
 
 
+@pytest.mark.exhaustive
 def test_a_size_with_which_the_script_fails_is_skipped(server: Server) -> None:
     job = moving(server, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1", "BAD_SIZE": "2"}, timeouts={"shrink_s": 0})
     order(server, "drain", node_of(job, 1)["name"])

@@ -102,6 +102,7 @@ for step in range(11 if resumes else 1, 31):
 """
 
 
+@pytest.mark.exhaustive
 def test_a_deadlock_in_a_script_that_never_calls_keepstep(server: Server) -> None:
     job = server.submit({"train.py": NEVER_CALLS}, timeouts={"deadlock_s": 1}, resources={"nodes": 1}, checkpoint={})
     ended = job.wait()

@@ -133,6 +133,7 @@ print("precision", trainer.accelerator.mixed_precision)
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_trainer_in_a_shell_script_gets_the_settings_and_the_callback(tmp_path: Path) -> None:
     async def case() -> None:
         command = ("accelerate", "launch", "--mixed_precision=bf16", "--no_python", "bash", "-c", f"{sys.executable} case.py; exit $?")

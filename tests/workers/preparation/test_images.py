@@ -252,6 +252,7 @@ def warm_job(podman: Podman, tmp_path: Path) -> Iterator[GroupSpec]:
     eventually(lambda: not podman.containers())
 
 
+@pytest.mark.exhaustive
 def test_new_agents_and_attempts_fork_in_the_same_container_until_the_job_ends(podman: Podman, warm_job: GroupSpec, tmp_path: Path) -> None:
     with running_agent(warm_job) as rank:
         warm, containers = rank.parents()[2], podman.containers()

@@ -83,7 +83,7 @@ exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
     ("tool", "ranks", "expected"),
     [
         ("python -m torch.distributed.run --nproc_per_node 2", 2, ["2 15.0 true of-0"] * 2),
-        ("torchrun --standalone --nproc_per_node 2 --max_restarts 3", 1, ["0 15.0 None of-0"] * 2),
+        exhaustive("torchrun --standalone --nproc_per_node 2 --max_restarts 3", 1, ["0 15.0 None of-0"] * 2),
         exhaustive("torchrun", 1, ["2 15.0 None of-0"]),
         exhaustive("python -m torch.distributed.launch --nproc_per_node 2", 2, ["2 15.0 true of-0"] * 2),
         exhaustive("accelerate launch --num_processes 2", 2, ["2 15.0 true of-0"] * 2),
