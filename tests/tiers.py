@@ -25,8 +25,8 @@ JOURNALS = Path("build/test-all")
 NEED_ALL_CORES = ("tests/cluster", "tests/api/http/test_overload.py", "tests/keepstep/frameworks/test_bottlenecks.py")
 # One worker more than the two cores that must do, because many tests mostly wait.
 IN_PARALLEL = ("-n", "3", "--dist", "worksteal", *(f"--ignore={path}" for path in NEED_ALL_CORES))
-# These have their own clock, so they can use the time in which the cluster tests wait.
-SIMULATED = ("tests/simulation", "tests/orchestrator/core/scheduling")
+# These simulate their cluster, so they can use the time in which the cluster tests wait.
+SIMULATED = ("tests/simulation", "tests/orchestrator/core", "tests/orchestrator/services")
 RESUME_TESTS = (
     "tests/keepstep/frameworks/pytorch/test_seeker.py",
     "tests/keepstep/frameworks/pytorch/test_structure_changes.py",
