@@ -187,7 +187,8 @@ if int(os.environ["KEEPSTEP_GENERATION"]) < 3:
 
 def test_a_flood_and_binary_bytes_harm_neither_ranks_nor_disk_nor_what_follows(server: Server) -> None:
     job = server.counting("1:5:flood,0:5:binary")
-    wait_for("rank 1 goes on after its flood", lambda: "step=9 " in server.log_tail(job, 1))
+    # Any later step will do: one step's line stays in the tail for less than half a second.
+    wait_for("rank 1 goes on after its flood", lambda: re.search(r"step=\d{2,} ", server.log_tail(job, 1)))
     job.let_finish()
     assert job.wait()["state"] == "SUCCEEDED"
     assert job.items("incidents") == []
